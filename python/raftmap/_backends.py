@@ -50,8 +50,8 @@ class Location:
         self.is_member = self.is_path and "members" in options
         # Each handle is opened at its first use, by when the process may have changed its directory.
         self.place = os.path.abspath(place) if self.is_path else place.rstrip("/")
-        self.outage = Outage(lambda: self.map("bytes", "newest", is_hidden=False).get_many(["probe"]))
-        self.upgrade = Upgrade(old(self.place), lambda is_hidden: self.map("bytes", "newest", is_hidden))
+        self.outage = Outage(lambda: self.map("bytes", "newest").get_many(["probe"]))
+        self.upgrade = Upgrade(old(self.place))
         # Why this process is a mere client although it has the options of a member.
         self.lack: str | None = None
         self._starter = starter
@@ -76,13 +76,12 @@ class Location:
         timeout = self._options.get("timeout") or _PATIENCE_SECONDS
         return min(timeout.total_seconds() if isinstance(timeout, timedelta) else float(timeout), 3600)
 
-    def map(self, values: Any, reads: str | None = None, is_hidden: bool = True) -> raftmap.Map[Any]:
-        """Returns a handle with these options. The first one opens the map."""
-        key = values, reads, is_hidden
+    def map(self, values: Any, reads: str | None = None) -> raftmap.Map[Any]:
+        """Returns a handle for the hidden keys, with these options. The first one opens the map."""
+        key = values, reads
         if (found := self._maps.get(key)) is None:
             opened = self._open({**self._options, **({"reads": reads} if reads else {})})
-            kind = _HiddenMap if is_hidden else raftmap.Map
-            found = self._maps[key] = kind(opened._client, values, self._prefix)
+            found = self._maps[key] = _HiddenMap(opened._client, values, self._prefix)
         return found
 
     def start_member(self) -> raftmap.Map[Any]:
@@ -142,11 +141,8 @@ def find_location(place: str, options: Mapping[str, Any], old: type[OldKeys], st
     return _locations[settings]
 
 
-def guarded(method: F, *, is_read: bool = False, lists: bool = False) -> F:
-    """Lets a method of a backend, whose `_location` is its map, take part in an `Outage` and in the `Upgrade`.
-
-    A method that `lists` the keys of one cache waits for the upgrade, because old keys do not show their cache.
-    """
+def guarded(method: F, *, is_read: bool = False) -> F:
+    """Lets a method of a backend, whose `_location` is its map, take part in an `Outage`, and wait for the `Upgrade`."""
 
     @functools.wraps(method)
     def call(self: Any, *arguments: Any, **named: Any) -> Any:
@@ -155,9 +151,9 @@ def guarded(method: F, *, is_read: bool = False, lists: bool = False) -> F:
         if location.outage.cause is not None and not (is_read and location.has_weak_reads):
             location.outage.check()
         try:
-            if location.upgrade.is_done or location.upgrade.finish(location.patience if lists else None):
-                return method(self, *arguments, **named)
-            return location.upgrade.run_on_old_keys(lambda: method(self, *arguments, **named))
+            if not location.upgrade.is_done:
+                location.upgrade.finish(location.map("bytes", "newest"))
+            return method(self, *arguments, **named)
         except raftmap.Error as error:
             if location.lack and is_outage(error) and location.lack not in str(error):
                 error.args = (f"{error}; {location.lack}",)

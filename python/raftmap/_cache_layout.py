@@ -48,10 +48,10 @@ def _name_bounds(data: bytes) -> tuple[int, int]:
 
 
 def unpack(data: bytes) -> Any:
-    """Returns the value of an entry, whose key may be an old one."""
+    """Returns the value of an entry."""
     if data[:1].isalpha():
         return pickle.loads(memoryview(data)[_name_bounds(data)[1] :])
-    return pickle.loads(data) if data.startswith(pickle.PROTO) else int(data)
+    return int(data)
 
 
 def kind_of(data: bytes) -> bytes:
@@ -76,28 +76,25 @@ class Entry(NamedTuple):
         return self.entries.map()
 
     def pack(self, kind: bytes, value: object) -> bytes:
-        if is_counter(value) and (not self.entries.is_hidden or (kind == ADDED and not self.long_name)):
+        if is_counter(value) and kind == ADDED and not self.long_name:
             return b"%d" % value  # type: ignore[str-format]
         pickled = pickle.dumps(value, protocol=5)
         kind = BULKY if kind == ADDED and len(pickled) > _BULKY_BYTES else kind
-        return framed(kind, self.long_name, pickled) if self.entries.is_hidden else pickled
+        return framed(kind, self.long_name, pickled)
 
 
 class Entries:
-    """The entries of one cache. Until the upgrade is done, they have the keys and values of 0.8.0."""
+    """The entries of one cache."""
 
     def __init__(self, location: Location, key_prefix: str) -> None:
         self._location = location
         self.head = head_of(key_prefix)
-        self.is_hidden = location.upgrade.is_done
 
     def map(self, values: str = "bytes", reads: str | None = None) -> raftmap.Map[Any]:
-        return self._location.map(values, reads, self.is_hidden)
+        return self._location.map(values, reads)
 
     def entry(self, name: str) -> Entry:
         hashed = hash_if_long(name)
-        if not self.is_hidden:
-            return Entry(self, hashed or name)
         return Entry(self, f"{self.head}#{hashed}", name) if hashed else Entry(self, f"{self.head}/{name}")
 
     def matching(self, pattern: str) -> Iterator[tuple[str, str]]:

@@ -67,8 +67,6 @@ class Evictor:
         bound: tuple[str, int, int] | None = None,
     ) -> T:
         """Calls `write`, which stores `rows`, and then keeps the map below its mark, and the cache to its `bound`."""
-        if not self._location.upgrade.is_done:
-            return write()
         size = sum(len(data) + 3 * len(key) + _ENTRY_BYTES for key, data in rows.items())
         result = self._write_until_it_fits(write, size, kind)
         if result is not False:

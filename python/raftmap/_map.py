@@ -256,8 +256,8 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
         This machine's member then votes and has caught up, and a cluster of three or more tolerates a
         failure. The exception says what is missing.
 
-        Call `wait_serving` first. Until one of the two has succeeded, this call is taken for the program's
-        start, and does not wait for other members that are down or behind.
+        At the program's start, call `wait_serving` instead. This call fails while another member is down, and
+        a program that then exits takes a second member out.
         """
         block(self._client.connection().native.wait_ready(timeout))
 

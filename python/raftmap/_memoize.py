@@ -103,8 +103,6 @@ class _Run:
         if scope._client.read_only or scope._is_within_transaction():
             return MISSING
         try:
-            if not await self._wait(scope._reader().can_hide()):
-                return MISSING
             result = await self.miss.begin(self._memo._ttl)
         except Error as error:
             self._warn(error)
@@ -171,9 +169,6 @@ async def forget(function: Callable[..., Any], args: tuple[Any, ...], kwargs: An
     if inspect.ismethod(function):
         args = function.__self__, *args
     prefix, handle = memo.keys.prefix_for(args, kwargs), memo.scope._writer().hidden()
-    if not await wait(handle.can_hide()):
-        return False
-
     listing, has_more, has_result = handle.listing(prefix, has_values=True), True, False
     while has_more and not has_result:
         found, has_more = await wait(listing.next_page())
@@ -184,9 +179,7 @@ async def forget(function: Callable[..., Any], args: tuple[Any, ...], kwargs: An
 
 async def forget_all(function: Callable[..., Any], wait: Wait) -> None:
     memo = _memo_of(function)
-    handle = memo.scope._writer().hidden()
-    if await wait(handle.can_hide()):
-        await wait(handle.clear(memo.keys.prefix))
+    await wait(memo.scope._writer().hidden().clear(memo.keys.prefix))
 
 
 def _memo_of(function: Callable[..., Any]) -> Memo:

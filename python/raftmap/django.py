@@ -197,7 +197,7 @@ class Cache(BaseCache):
         _, seconds = entry.map.get_with_ttl([entry.key]).get(entry.key, (None, 0))
         return None if seconds is None else round(seconds * 1000)
 
-    @_call([], is_read=True, lists=True)
+    @_call([], is_read=True)
     def keys(self, search: str, version: Any = None) -> list[str]:
         """Returns the keys that match a pattern in Redis's syntax, such as `user:*`."""
         names = [name for _, name in self._matching(search, version, self.key_prefix)]
@@ -443,7 +443,7 @@ class Cache(BaseCache):
         entries.delete_many(stored)
         return count
 
-    @_call(0, lists=True)
+    @_call(0)
     def delete_pattern(
         self, pattern: str, version: Any = None, prefix: str | None = None, itersize: int | None = None
     ) -> int:
@@ -454,7 +454,7 @@ class Cache(BaseCache):
         self._entries().map().delete_many(stored)
         return len(stored)
 
-    @_call(lists=True)
+    @_call()
     def clear(self) -> None:
         """Removes the entries with this cache's `KEY_PREFIX`, of all versions."""
         self._entries().map().clear(self._entries().head)

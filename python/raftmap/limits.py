@@ -69,7 +69,7 @@ class Storage(BaseStorage, MovingWindowSupport, *_SLIDING_WINDOW_BASES):  # type
 
     @property
     def _map(self) -> raftmap.Map[Any]:
-        return self._location.map("json", is_hidden=self._location.upgrade.is_done)
+        return self._location.map("json")
 
     def check(self) -> bool:
         try:

@@ -153,19 +153,8 @@ impl Handle {
     }
 
     /// Returns a handle for the hidden keys under the same prefix. They need the same rights as the mapping's keys there.
-    /// Write through it, or lock, only if [`Self::can_hide`].
     fn hidden(&self) -> Self {
         Self { is_hidden: true, ..self.clone() }
-    }
-
-    /// The call returns whether the map has hidden keys, which it lacks while a member or a host runs release 0.8.0.
-    fn can_hide(&self) -> Call {
-        self.call(Length::Short, async |handle| Ok(handle.shared.clerk.has_internal_space().await?))
-    }
-
-    /// The call returns the number of the cluster's clients that run release 0.8.0.
-    fn old_clients(&self) -> Call {
-        self.call(Length::Short, async |handle| Ok(handle.shared.clerk.old_clients().await?))
     }
 
     /// The call returns the survey of the keys under `prefix`. Each of `kinds` lists the first bytes of its values.

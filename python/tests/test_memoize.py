@@ -105,23 +105,6 @@ def test_a_name_a_prefix_or_an_encoding_keeps_results_apart(m, open_handle):
     assert (len(results(m)), len(results(m, "p/"))) == (3, 1)
 
 
-def test_a_map_without_hidden_keys_is_not_written(m, monkeypatch):
-    class OldHandle:
-        """Has only what a hit needs. `is_empty` stands for a call that returns `False`."""
-
-        def __init__(self, handle):
-            self.get_blocking, self.can_hide = handle.hidden().get_blocking, handle.is_empty
-
-        def hidden(self):
-            return self
-
-    m["any"] = 1
-    monkeypatch.setattr(m, "_reader", functools.partial(OldHandle, m._reader()))
-    function, runs = counted(m.memoize(LONG))
-    assert function(1) == function(1) and len(runs) == 2
-    assert not m.forget(function, 1) and not m.forget_all(function)
-
-
 def test_a_function_runs_again_after_the_ttl(m):
     function, runs = counted(m.memoize(0.01))
     wait_until(lambda: function(1) and len(runs) == 2)

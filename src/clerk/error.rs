@@ -340,8 +340,7 @@ pub enum Error {
     /// - A client knows only what it has seen itself, so a new client accepts any servers.
     /// - A client follows one restore at a time. It refuses a second restore of the same backup once it has used the first, and
     ///   a restore of a cluster that it never met.
-    /// - Older copies that have since written past the client's index go unnoticed after 128 further elections, or if they run
-    ///   release 0.8.0. With servers of that release, a client also follows the restore of an unrelated cluster.
+    /// - Older copies that have since written past the client's index go unnoticed after 128 further elections.
     /// - The handle of an embedded member always follows that member. Private and shared maps are not checked.
     #[error("the servers have lost what this client has seen: {why}")]
     #[non_exhaustive]

@@ -261,14 +261,6 @@ impl Snapshot {
         }
     }
 
-    /// Returns whether the snapshot serves the reads that require cluster version 7.
-    pub(super) async fn serves_all_reads(&self) -> Result<bool> {
-        match &self.open.place {
-            StatePlace::Kept(_) => Ok(true),
-            StatePlace::Held(held) => held.serves_all_reads().await,
-        }
-    }
-
     /// Applies `read` to the snapshot's state, if that is in this process. Returns `None` if it is not, or if the read
     /// must first check that a typed map belongs to the snapshot's map.
     pub(super) fn with_local_state<T>(&self, read: impl FnOnce(&PastState) -> T) -> Option<T> {

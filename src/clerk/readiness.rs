@@ -72,11 +72,11 @@ impl Clerk {
                 Err(error) if self.is_outage(&error) => return Ok(Readiness::NoLeader),
                 Err(error) => return Err(error),
             };
-            let Some(obstacle) = report().await?.stop_obstacle(&of_leader) else {
+            let Some(why) = report().await?.stop_obstacle(&of_leader) else {
                 return Ok(Readiness::Ready);
             };
             if begun.elapsed() >= STOP_OBSTACLE_PATIENCE {
-                return Ok(Readiness::NoMemberMayStop { why: obstacle.why });
+                return Ok(Readiness::NoMemberMayStop { why });
             }
             sleep(NODE_CATCH_UP_POLL_INTERVAL).await;
         }

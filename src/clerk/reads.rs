@@ -296,7 +296,6 @@ impl Clerk {
     /// response are relative to this handle's prefix.
     pub(super) async fn run_query(&self, mut query: Query, reads: Reads) -> Result<ResponseBody> {
         query.prepend_prefix(&self.prefix);
-        self.avoid_queue_shape(&mut query);
         check_key_length(query.longest_key_len())?;
 
         // A task that only reads a lent map would otherwise never yield to the other tasks of its thread.

@@ -28,6 +28,7 @@ impl<F: Fn(Clerk) -> Pin<Box<dyn Future<Output = Result<()>> + Send>> + Send + S
 {
 }
 
+#[cfg(feature = "json")]
 impl PartsOwner {
     pub(super) fn checking(check: impl PartsCheck) -> Self {
         Self(Arc::new(Box::new(check) as Box<dyn PartsCheck>))

@@ -54,8 +54,7 @@ impl Clerk {
     /// As [`put`](Self::put), but the key expires after `ttl`: never earlier, and about 0.2 s later while the cluster
     /// has a leader. The TTL keeps running while the map is closed or the cluster is down.
     ///
-    /// A log entry removes the key, so all members agree. Below cluster version 7, a cluster does not count the time without
-    /// a leader, and a leader change can add up to 5 s.
+    /// A log entry removes the key, so all members agree.
     ///
     /// Keys are removed in the order of their expiry, so many keys that expire together delay the keys after them. The
     /// leader removes at most 100,000 keys a second, or 25,000 while other writes are running. It removes fewer if a

@@ -10,8 +10,6 @@
 //! Keys::all()     a  b  ...  z  \xff  |  \xff\xffraftmap\xc1...  |  \xff\xff\xff
 //!                 the first part         left out                   the second part
 //! ```
-//!
-//! A member of release 0.8.0 does not jump, so clients write internal keys only from cluster version 7 on.
 
 use bytes::Bytes;
 use raftmap_storage::table::Direction;

@@ -9,9 +9,8 @@ use raftmap_storage::table::Direction;
 use super::command::LogTime;
 use super::command_ref::MapCommandKind;
 use super::encoded::{KeyRangeEnd, StepKind};
-use super::internal::{InternalSpace, is_internal};
+use super::internal::is_internal;
 use super::layers::ReadResult;
-use super::lock_queues::queue_starting_at;
 use super::machine::StateMachine;
 use super::operation::WriteOperation;
 use super::query::scan::{Keys, Page, Scan};
@@ -112,13 +111,6 @@ impl StateMachine {
     }
 
     fn may_have_overdue_between(&self, start: &[u8], end: Option<&[u8]>, through: LogTime) -> bool {
-        // The queue of a lock lies in two places.
-        if queue_starting_at(start).is_some()
-            && self.may_have_overdue_in(&Keys::Prefix(InternalSpace::Locks.key(start)), through)
-        {
-            return true;
-        }
-
         for sample in RANGE_SAMPLES {
             let Ok(ttls) = self.pairs.expiries_from(start, sample) else { return true };
             let inside = &ttls[..ttls.partition_point(|(key, _)| end.is_none_or(|end| &key[..] < end))];

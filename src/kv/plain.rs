@@ -88,7 +88,7 @@ impl PairStore {
             wants_permit |= condition.wanted_permit().is_some();
         }
 
-        // Only the overlay looks at the whole queue of a lock.
+        // Only the overlay compares the permits of a lock's contenders.
         if wants_permit {
             return Ok(None);
         }

@@ -115,8 +115,8 @@ impl Node {
     /// unless it was started [without a vote](NodeOptions::without_vote). And the cluster
     /// [tolerates](crate::cluster::Members::tolerates) a failure, unless it has only one or two voters.
     ///
-    /// Call [`wait_serving`](Self::wait_serving) first. Until one of the two has succeeded, this call is taken for the
-    /// application's start, and does not wait for other voters that are down or behind.
+    /// At the application's start, call [`wait_serving`](Self::wait_serving) instead. This call fails while another voter is
+    /// down, and an application that then exits takes a second member out.
     ///
     /// If this node has a new id and replaces a lost voter, it might not become ready until you [remove](Clerk::remove_member)
     /// that voter.

@@ -153,7 +153,7 @@ impl Clerk {
     /// The handle's first call checks its name and key type with an extra read, so keep the handle. Both are recorded at the
     /// map's first write. A second typed map whose name continues this one, as `orders/old` does `orders`, is refused.
     ///
-    /// A map has no record if it was imported, or written by release 0.8.0 or to a cluster with a member of that release. It
+    /// A map has no record if it was imported, or written by a release before 0.9.0. It
     /// gets one at the first write of a new handle. Until then, only a key type that cannot decode the stored keys is noticed.
     /// Such maps may overlap, and both stay readable. Once the longer name has a record, a call on the shorter one that would
     /// reach its keys fails with [`TypedError::Overlap`]. To end an overlap, copy the map with the longer name to a new

@@ -210,11 +210,8 @@ impl MapName {
         TypedError::KeyType { name: shown(&self.prefix), stored, asked: (self.shape)() }
     }
 
-    /// Stores the record unless there is one. Returns `false` if this client or this cluster cannot store any.
+    /// Stores the record unless there is one. Returns `false` if this client has no right to store it.
     async fn store_record(&self, clerk: &Clerk) -> Result<bool, Error> {
-        if !clerk.has_internal_space().await? {
-            return Ok(false);
-        }
         let record = serde_json::to_vec(&Record { format: RECORD_FORMAT, key: (self.shape)() });
         let record = record.map_err(|error| Error::Other(error.into()))?;
 
@@ -285,7 +282,7 @@ impl<K, V> TypedMap<K, V> {
     /// Removes the record, unless this handle is only a part of its map. The name is then free for another type.
     pub(super) async fn remove_record(&self) -> Result<()> {
         let is_whole = self.clerk.key_prefix().len() + self.prefix.len() == self.name.prefix.len();
-        if is_whole && self.clerk.has_internal_space().await? {
+        if is_whole {
             let removed = self.name.delete_record(&self.clerk.without_prefix()).await;
             if_permitted(removed).map_err(not_in_doubt)?;
         }

@@ -25,7 +25,7 @@ impl LentMap {
 
         Ok(match query {
             Query::Get { key } => Some(ResponseBody::Got { index, found: map.get(key)? }),
-            Query::Scan(scan) => Some(ResponseBody::Page { index, page: map.serve_scan(scan)? }),
+            Query::Scan(scan) => Some(ResponseBody::Page { index, page: map.scan(scan)? }),
             Query::Len => Some(ResponseBody::Len { index, pairs: map.visible_len()? as u64 }),
             // A view has no TTLs.
             Query::Select(ConditionalSelect {

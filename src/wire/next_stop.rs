@@ -14,18 +14,9 @@ const RUNNING_VOTER_SILENCE_MS_MAX: u64 = 1_000;
 /// The fewest voters among which one may fail.
 const TOLERANT_VOTERS_MIN: usize = 3;
 
-/// Why no member may stop.
-#[derive(Debug)]
-pub(crate) struct StopObstacle {
-    /// The cause and its remedy.
-    pub(crate) why: String,
-    /// Whether a voter is merely down, behind or being replaced.
-    pub(crate) is_absence: bool,
-}
-
 impl NodeReport {
-    /// Returns why no member may stop, if this node is ready and the leader has reported `of_leader`.
-    pub(crate) fn stop_obstacle(&self, of_leader: &Members) -> Option<StopObstacle> {
+    /// Returns why no member may stop and the remedy, if this node is ready and the leader has reported `of_leader`.
+    pub(crate) fn stop_obstacle(&self, of_leader: &Members) -> Option<String> {
         let roster = self.roster();
         let voters_that = |is_wanted: &dyn Fn(&MemberStatus) -> bool| {
             let names = name_voters(of_leader, |id| of_leader.get(id).is_some_and(is_wanted));
@@ -39,7 +30,7 @@ impl NodeReport {
                  where it listens, and that UDP passes between them",
                 self.status.id
             );
-            return Some(StopObstacle { why, is_absence: false });
+            return Some(why);
         }
 
         // Three voters of which one is being replaced must not pass for a cluster of two. That one is first leaving, then
@@ -67,8 +58,7 @@ impl NodeReport {
             "a voter is behind, or slow to answer: allow more time, or check each member's lag and disk"
                 .into()
         };
-        let why = format!("no member may stop, because the cluster would take no more writes: {cause}");
-        Some(StopObstacle { why, is_absence: impaired.is_none() })
+        Some(format!("no member may stop, because the cluster would take no more writes: {cause}"))
     }
 }
 
@@ -85,12 +75,7 @@ mod tests {
     use crate::wire::report::tests::voter_report;
 
     /// Judges a cluster whose members have `roles` and the ids from 1 on. The reporting node has the gauge `gauge`.
-    fn obstacle(
-        roles: &[MemberRole],
-        tolerates: u32,
-        down: Option<u64>,
-        gauge: &str,
-    ) -> Option<StopObstacle> {
+    fn obstacle(roles: &[MemberRole], tolerates: u32, down: Option<u64>, gauge: &str) -> Option<String> {
         let member = |(id, role): (u64, &MemberRole)| {
             let heard_ms = Some(if down == Some(id) { 5_000 } else { 10 });
             MemberStatus { id, role: *role, heard_ms, ..MemberStatus::default() }
@@ -121,18 +106,18 @@ mod tests {
 
     #[test]
     fn each_obstacle_is_named() {
-        let check = |found: Option<StopObstacle>, words: &str, is_absence: bool| {
+        let check = |found: Option<String>, words: &str| {
             let found = found.expect(words);
-            assert!(found.why.contains(words) && found.is_absence == is_absence, "{found:?}");
+            assert!(found.contains(words), "{found:?}");
         };
         let three = [Voter; 3];
-        check(obstacle(&three, 0, None, "node_impaired_3_now"), "node 3 lacks disk space", false);
-        check(obstacle(&three, 1, None, "node_unreached_3_now"), "no connection to node 3", false);
-        check(obstacle(&three, 0, Some(3), "node_unreached_3_now"), "no answer from node 3", true);
-        check(obstacle(&three, 0, None, ""), "a voter is behind", true);
-        check(obstacle(&[Voter; 2], 0, None, "node_displaced_3_now"), "node 3 has yet to join", true);
+        check(obstacle(&three, 0, None, "node_impaired_3_now"), "node 3 lacks disk space");
+        check(obstacle(&three, 1, None, "node_unreached_3_now"), "no connection to node 3");
+        check(obstacle(&three, 0, Some(3), "node_unreached_3_now"), "no answer from node 3");
+        check(obstacle(&three, 0, None, ""), "a voter is behind");
+        check(obstacle(&[Voter; 2], 0, None, "node_displaced_3_now"), "node 3 has yet to join");
         for role in [Joining, Leaving] {
-            check(obstacle(&[Voter, Voter, role], 0, None, ""), "a change of members waits for node 3", true);
+            check(obstacle(&[Voter, Voter, role], 0, None, ""), "a change of members waits for node 3");
         }
     }
 }

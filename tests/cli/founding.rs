@@ -198,18 +198,6 @@ fn a_restored_node_names_the_silent_address_and_serves_after_a_restart_without_i
 }
 
 #[test]
-fn a_variable_that_holds_the_cluster_version_back_is_refused_unless_it_is_empty() {
-    let machines = Machines::new();
-    let mut serve = machines.command("serve --exit-with-stdin --dir data --listen @1");
-    let refused = CommandOutput::run(serve.env("RAFTMAP_MAX_PROTOCOL", "5")).expect_code(2);
-    assert!(refused.stderr.contains("RAFTMAP_MAX_PROTOCOL is set"), "{refused:?}");
-    assert!(refused.stderr.contains("unset the variable"), "{refused:?}");
-    assert!(!machines.dir.path().join("data").exists());
-
-    CommandOutput::run(serve.env("RAFTMAP_MAX_PROTOCOL", "")).expect_code(0);
-}
-
-#[test]
 fn a_learner_joins_by_its_peers() {
     let machines = Machines::new();
     let _first = machines.serve("--dir 1 --listen @1");

@@ -140,8 +140,9 @@ fn a_voter_that_the_lists_lack_is_named_and_keeps_its_successor_from_being_ready
     // A member that serves can start, and keeps passing its probes. But no member may stop.
     second.close().unwrap();
     let second = start(&deployment, 2);
-    second.wait_ready(DEADLINE).unwrap();
     eventually_blocking("readiness", || second.node().unwrap().readiness().unwrap().is_ready());
+    assert!(second.wait_ready(Duration::from_secs(2)).is_err(), "the first wait is like any other");
+    second.wait_serving(DEADLINE).unwrap();
     refusal_with(&second, &["no member may stop", "node 3"]);
     assert_eq!(mismatches(&second), [ListMismatch::UnlistedVoter(3)]);
 

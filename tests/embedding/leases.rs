@@ -216,13 +216,16 @@ async fn a_waiter_finds_the_holder_behind_many_other_keys_and_the_permits_go_in_
     let map = Node::open(dir.path()).await.unwrap();
     let lease = map.lease(HOUR).await.unwrap();
     let first = lease.permit("job", 2).await.unwrap();
-    for _ in 0..40 {
-        let _done = map.commit(Transaction::new().push("job/", "item")).await.unwrap();
+    // The keys of these locks sort between those of the two holders.
+    let between = map.within(format!("job/{:016x}001", first.token())).lease(HOUR).await.unwrap();
+    let mut others = Vec::new();
+    for name in 0..40 {
+        others.push(between.lock(name.to_string()).await.unwrap());
     }
     let _second = lease.permit("job", 2).await.unwrap();
 
     let mut waiters = Vec::new();
-    for joined in 3..=5 {
+    for joined in 43..=45 {
         let lease = lease.clone();
         waiters.push(tokio::spawn(async move { lease.permit("job", 2).await.unwrap() }));
         eventually("the waiter has joined", async || contenders(&map).await == joined).await;

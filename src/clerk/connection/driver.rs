@@ -141,8 +141,6 @@ pub(in crate::clerk) struct ClientDriverState {
     /// The cached size limits of the cluster, with the client's count of cluster changes when they were fetched. A
     /// cluster's limits never change.
     pub(in crate::clerk) limits: Option<(u64, Limits)>,
-    /// The cluster that is known to have the internal key space, by the client's count of cluster changes.
-    pub(in crate::clerk) internal_space_in: Option<u64>,
     /// The requests that have not been passed to a connection yet, in order.
     unsent: SmallVec<PendingSend, 1>,
     /// Whether a thread is passing requests to the connections. That thread also takes the requests that are added
@@ -524,7 +522,6 @@ impl ClientDriverState {
             timer_at: None,
             flushers: BatchFlushTasks::default(),
             limits: None,
-            internal_space_in: None,
             unsent: SmallVec::new(),
             is_sending: false,
             has_runtime_ended: false,

@@ -125,11 +125,10 @@ impl Clerk {
     pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
         check_lease_ttl(ttl)?;
 
-        // Commit an empty transaction, to fail early if this client cannot use locks. Learn the version and the limits
+        // Commit an empty transaction, to fail early if this client cannot use locks. Learn the limits
         // meanwhile. The extra `Ok` hides their error from `try_join!`, so that an error of the commit takes precedence.
         // `limits?` below reports the hidden error.
         let (_, limits) = tokio::try_join!(self.commit_unconditional(Transaction::new()), async {
-            let _asked_again_by_a_lock = self.has_internal_space().await;
             Ok(self.cached_limits().await)
         })?;
         Ok(self.start_lease(ttl, limits?))
@@ -317,22 +316,13 @@ impl LeaseKeeper {
         permits: u32,
         condition: Option<Condition>,
     ) -> Result<Option<LeasedKeyGuard>> {
-        let is_internal = self.clerk.has_internal_space().await?;
-        let mut insert = if is_internal {
-            queue.internal_join_transaction(value, permits, self.ttl)
-        } else {
-            queue.join_transaction(value, self.ttl)
-        };
+        let mut insert = queue.join_transaction(value, permits, self.ttl);
         if let Some(condition) = condition {
             insert = insert.when(condition);
         }
 
         let queue = queue.clone();
-        let entry_at_version = move |version| {
-            let listed = queue.contender_key_at_version(version);
-            if is_internal { listed.internal() } else { listed }
-        };
-        self.store_and_renew(insert, entry_at_version).await
+        self.store_and_renew(insert, move |version| queue.contender_key_at_version(version)).await
     }
 
     /// Commits the transaction `insert`, and starts renewing the key that it stores. `entry_at_version` returns that
@@ -397,10 +387,6 @@ impl LeaseKeeper {
         // because the key must be renewed and removed there.
         let (clerk, transacted) = loop {
             let clerk = self.clerk.with_one_cluster();
-            // A cluster that was restored since `insert` was made may have an older version.
-            if insert.writes_reserved_key() && !clerk.has_internal_space().await? {
-                return Ok(None);
-            }
 
             // The mark lets a map without a network remove the key when it is next opened, because the holder is gone
             // by then.

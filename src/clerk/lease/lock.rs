@@ -27,7 +27,7 @@ use bytes::Bytes;
 
 use super::held::LeasedKeyGuard;
 use super::keeper::Lease;
-use super::queue::{LeasedKey, LockContenderState, LockWaitQueue, QueueWait};
+use super::queue::{Contender, LeasedKey, LockContenderState, LockWaitQueue, QueueWait};
 use super::timeout::{SHORT_WAIT_GRACE, WaitProgress};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::internal::check_not_internal;
@@ -35,9 +35,8 @@ use crate::clerk::watch::cursor::WatchCursor;
 use crate::clerk::watch::poll::WATCH_RETRY_PAUSE;
 use crate::clerk::{Clerk, Reads, too_large_error, unexpected_response};
 use crate::kv::{
-    Condition, ConditionalSelect, Direction, InternalSpace, LimitError, Page, Pair, SCAN_PAGE_PAIRS_MAX,
-    Scan, SelectResult, SelectTarget, Transaction, Versioned, WithTtl, contender_value, is_internal,
-    split_contender_value,
+    Condition, ConditionalSelect, Direction, LimitError, Page, Pair, SCAN_PAGE_PAIRS_MAX, Scan, SelectResult,
+    SelectTarget, Transaction, Versioned, contender_value,
 };
 use crate::wire::client::{Query, ResponseBody};
 
@@ -103,8 +102,6 @@ impl Lease {
     /// A caller that finds the lock held joins the queue with a second round trip, and is woken by a watch. A release
     /// takes one round trip. A name segment that begins with `0000` or `~` is escaped with a leading `~`.
     ///
-    /// An item that is pushed with a TTL under `name` and a slash looks like a contender of release 0.8.0, so the lock waits for it.
-    ///
     /// A lease renews 128 keys per write, and a renewal names each key twice. So the key of a lock, claim or registration may
     /// be at most half as large as a transaction. That matters only with unusual limits: with 4 KiB keys and 1 KiB values,
     /// such a key can have about 2.5 KiB.
@@ -156,7 +153,7 @@ impl Lease {
             return Ok(None);
         }
 
-        // The lock has no holder, so the condition failed on keys that only share the lock's prefix. Join without the
+        // The lock has no holder, so the condition failed on the keys of a lock with a longer name. Join without the
         // condition, and check the queue, because another contender may have come first.
         let Some(held) = self.keeper.join_queue(&queue, b"", 1, None).await? else { return Ok(None) };
         let (_, state) = held.read_queue_state(&queue, 1).await?;
@@ -169,7 +166,7 @@ impl Lease {
     /// Acquires one permit of a semaphore with `permits` permits, 1 to 1,000.
     ///
     /// Only callers that pass the same number hold permits together. The [lock](Self::lock) `name` counts as the number 1,
-    /// but waits instead of failing. The number is not checked while a member or a host still runs release 0.8.0.
+    /// but waits instead of failing.
     ///
     /// # Errors
     /// As [`lock`](Self::lock). [`Error::Protocol`] if `name` is held with another number.
@@ -317,9 +314,8 @@ impl Lease {
 
 /// Returns the queue of the lock `name` of a handle with `prefix`.
 fn queue_under_prefix(prefix: &[u8], name: &[u8]) -> Result<LockWaitQueue> {
-    let queue = LockWaitQueue::for_lock(name).within(prefix);
-    check_not_internal(queue.keys().start_key())?;
-    Ok(queue)
+    check_not_internal(&[prefix, name].concat())?;
+    Ok(LockWaitQueue::for_lock(prefix, name))
 }
 
 /// What a waiting contender has learned from one check of its queue.
@@ -396,8 +392,8 @@ impl LeasedKeyGuard {
             Standing::Holds | Standing::Gone => Ok(QueueCheck::Lost),
             Standing::Waits(mut wait) => {
                 progress.on_must_wait();
-                let (cursor, own) = (WatchCursor { keys: wait.keys.clone(), after }, self.entry.listed().key);
-                self.clerk.wait_for_event(cursor, |event| wait.is_ended_by(event, &own)).await?;
+                let (cursor, own) = (WatchCursor { keys: wait.keys.clone(), after }, &self.entry.key);
+                self.clerk.wait_for_event(cursor, |event| wait.is_ended_by(event, own)).await?;
                 Ok(QueueCheck::Changed)
             }
         }
@@ -416,10 +412,9 @@ impl LeasedKeyGuard {
         let mut since = None;
         // The last contenders among those read so far, which end with this key if it still exists.
         let mut nearest = Vec::new();
-        let listed = self.entry.listed();
 
         while let Some(scan) = next {
-            let page = self.clerk.read_queue_page(queue, scan, Direction::Descending, Some(&listed)).await?;
+            let page = self.clerk.read_queue_page(queue, scan, Direction::Descending).await?;
 
             // Watch from the first page's index, so that no later change is missed.
             since = since.or(Some(page.index));
@@ -430,7 +425,7 @@ impl LeasedKeyGuard {
                 break;
             }
 
-            // Other keys may share the lock's prefix, so go on in larger pages.
+            // The keys of other locks may lie in the range, so go on in larger pages.
             next =
                 page.next.map(|scan| Scan { limit: scan.limit.saturating_mul(PAGE_GROWTH_FACTOR), ..scan });
         }
@@ -438,14 +433,15 @@ impl LeasedKeyGuard {
         let nearest = Page { pairs: nearest, more: false };
         let ahead = nearest.pairs.split_last().map_or(&[][..], |(_own, ahead)| ahead);
         let wait_for = |changes_left| {
-            let first = ahead.first().map_or(&listed.key, |first| &first.key);
-            Standing::Waits(QueueWait { keys: listed.range_through(first.clone()), changes_left })
+            let first = ahead.first().map_or(&self.entry.key, |first| &first.key);
+            Standing::Waits(QueueWait { keys: self.entry.range_through(first.clone()), changes_left })
         };
 
+        let has_other_permits =
+            ahead.iter().filter_map(|pair| queue.contender(pair)).any(|other| other.permits != permits);
+
         let standing = match self.entry.queue_state(&nearest, permits) {
-            LockContenderState::Holds if self.clerk.may_have_other_permits(ahead, permits).await? => {
-                wait_for(1)
-            }
+            LockContenderState::Holds if has_other_permits => wait_for(1),
             LockContenderState::Holds => Standing::Holds,
             LockContenderState::Waits(_) => wait_for(ahead.len().saturating_sub(permits as usize) + 1),
             LockContenderState::Gone => Standing::Gone,
@@ -519,7 +515,6 @@ impl Lock {
     ///
     /// # Errors
     /// As [`Clerk::commit`]. [`Error::Unmet`]: the lock is lost. [`Error::Protocol`]: this is a plain lock or a permit.
-    /// [`Error::Unsupported`]: the election was won while a member or a host ran release 0.8.0.
     pub async fn set_value(&mut self, value: impl AsRef<[u8]>) -> Result<()> {
         let keeper = self.held.keeper.clone();
         let key = self.held.entry.key.clone();
@@ -530,12 +525,7 @@ impl Lock {
                     "only a claim or an elected leader has a value to set, not a lock".into(),
                 ));
             }
-            LockKind::Campaign if is_internal(&key) => contender_value(1, value.as_ref()),
-            LockKind::Campaign => {
-                let why =
-                    "this election was won below cluster version 7: finish the upgrade, and campaign again";
-                return Err(Error::Unsupported(why.into()));
-            }
+            LockKind::Campaign => contender_value(1, value.as_ref()),
         };
 
         let store = Transaction::new().when(self.held()).put_for(&key, value, keeper.ttl);
@@ -594,7 +584,8 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn holder(&self, name: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        self.with_whole_keys().first_contender(&self.lock_queue(name.as_ref())?).await
+        let first = self.with_whole_keys().first_contender(&self.lock_queue(name.as_ref())?).await?;
+        Ok(first.map(|holder| Versioned { value: holder.published, version: holder.token }))
     }
 
     /// Returns the queue of the lock `name`, under this handle's prefix.
@@ -605,10 +596,9 @@ impl Clerk {
     /// Fails if the first contender for the semaphore `name` has stored another number than `permits`. A mismatch that this
     /// read misses, in a race or an outage, makes the caller wait instead.
     async fn check_permits_of_holder(&self, name: &[u8], queue: &LockWaitQueue, permits: u32) -> Result<()> {
-        let first = Scan { keys: queue.keys(), after: None, limit: 1 };
-        let Ok(page) = self.internal(InternalSpace::Locks).scan(first).await else { return Ok(()) };
+        let Ok(first) = self.first_contender(queue).await else { return Ok(()) };
 
-        match page.pairs.first().map(|holder| split_contender_value(&holder.value).0) {
+        match first.map(|holder| holder.permits) {
             Some(held) if held != permits => Err(Error::Protocol(format!(
                 "the number of permits of \"{}\" is {held}, not {permits}: pass {held} until its holders have left, or \
                  use another name",
@@ -618,43 +608,29 @@ impl Clerk {
         }
     }
 
-    /// Returns whether one of the `contenders` has another number of permits than `permits`, has stored no number, or has
-    /// left. Before cluster version 7 none can store its number, and all are trusted to have the same.
-    async fn may_have_other_permits(&self, contenders: &[Pair], permits: u32) -> Result<bool> {
-        if contenders.is_empty() || !self.has_internal_space().await? {
-            return Ok(false);
-        }
-
-        let stored = self.internal(InternalSpace::Locks).ttls_of(contenders).await?;
-        let has_same = |stored: &WithTtl| split_contender_value(&stored.found.value).0 == permits;
-        Ok(!stored.iter().all(|stored| stored.as_ref().is_some_and(has_same)))
-    }
-
-    /// Returns the value and the version of the first contender in `queue`. The handle must take whole keys.
-    async fn first_contender(&self, queue: &LockWaitQueue) -> Result<Option<Versioned>> {
+    /// Returns the first contender in `queue`. The handle must take whole keys.
+    async fn first_contender(&self, queue: &LockWaitQueue) -> Result<Option<Contender>> {
         let clerk = self.with_one_cluster();
 
-        // The first key is usually the holder's. If it only shares the lock's prefix, go on in full pages.
+        // The first key is usually the holder's. If it belongs to another lock, go on in full pages.
         let mut next = Some(Scan { keys: queue.keys(), after: None, limit: 1 });
         while let Some(scan) = next {
-            let page = clerk.read_queue_page(queue, scan, Direction::Ascending, None).await?;
-            if let Some(Pair { value, version, .. }) = page.contenders.into_iter().next() {
-                return Ok(Some(Versioned { value, version }));
+            let page = clerk.read_queue_page(queue, scan, Direction::Ascending).await?;
+            if let Some(first) = page.contenders.first() {
+                return Ok(queue.contender(first));
             }
             next = page.next.map(|scan| Scan { limit: SCAN_PAGE_PAIRS_MAX, ..scan });
         }
         Ok(None)
     }
 
-    /// Reads one page of a lock's queue. `own` is the caller's key, if the caller is a contender.
+    /// Reads one page of a lock's queue.
     async fn read_queue_page(
         &self,
         queue: &LockWaitQueue,
         scan: Scan,
         direction: Direction,
-        own: Option<&LeasedKey>,
     ) -> Result<QueuePage> {
-        let newest = self.with_reads(Reads::Newest);
         let query = match direction {
             Direction::Ascending => Query::Scan(scan.clone()),
             Direction::Descending => {
@@ -662,31 +638,18 @@ impl Clerk {
                 Query::Select(ConditionalSelect { conditions: Vec::new(), wanted })
             }
         };
-        let (index, page) = match newest.run_query(query, Reads::Newest).await? {
+        let (index, page) = match self.with_reads(Reads::Newest).run_query(query, Reads::Newest).await? {
             ResponseBody::Page { index, page }
             | ResponseBody::Selected { index, selected: SelectResult::Page(page) } => (index.0, page),
             other => return Err(unexpected_response(&other)),
         };
         let next = scan.next(&page);
 
-        // A contender's key has the form of a queue key, and has a TTL. Filter by form first. Set the caller's own key
-        // aside, because it needs no check of its TTL. It can only be the last key, because the scan ends there.
         let mut contenders = page.pairs;
         if direction == Direction::Descending {
             contenders.reverse();
         }
-        contenders.retain(|pair| queue.may_be_contender_key(pair));
-        let own = contenders.pop_if(|pair| own.is_some_and(|own| own.key == pair.key));
-
-        // Then filter by TTL, which takes a second read. That read does not find an internal key, which always counts.
-        // So does a key that was removed after the scan, so that the result describes the state at `index`.
-        let mut ttls = newest.ttls_of(&contenders).await?.into_iter();
-        contenders.retain(|pair| match ttls.next().flatten() {
-            Some(WithTtl { found, left }) if found.version == pair.version => left.is_some(),
-            Some(_) | None => true,
-        });
-        contenders.extend(own);
-
+        contenders.retain(|pair| queue.contender(pair).is_some());
         Ok(QueuePage { index, contenders, next })
     }
 }

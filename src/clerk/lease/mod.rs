@@ -1,7 +1,7 @@
 //! Leases, and what is built on them: locks, semaphores, elections and registrations.
 //!
 //! The client builds locks from keys with a time to live (TTL), transactions and watches. Servers only keep those keys out
-//! of the user's ranges, and show them as queues: see `kv/lock_queues.rs`.
+//! of the user's ranges, and compare the permits of contenders: see `kv/lock_queues.rs`.
 //! A *lease* keeps renewing the TTLs of some keys, so those keys exist while its process runs and expire when the
 //! process dies.
 //!

@@ -15,8 +15,8 @@
 //! jobs/000000000000002a000   waits for a change of the second key
 //! ```
 //!
-//! These are the *listed* keys, by which the queue is read. From cluster version 7 on, a contender stores its key in the
-//! [internal key space](InternalSpace::Locks), together with its number of permits.
+//! The keys lie in the [internal key space](InternalSpace::Locks). A value has the contender's number of permits, and
+//! then what it publishes.
 
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ use bytes::Bytes;
 use crate::clerk::watch::cursor::Event;
 use crate::kv::{
     Condition, InternalSpace, Keys, Page, Pair, SCAN_PAGE_PAIRS_MAX, Scan, Transaction, contender_value,
+    split_contender_value,
 };
 
 /// Returns the time until which a key is guaranteed to exist, after an acknowledged renewal that was first sent at
@@ -39,8 +40,17 @@ pub fn lease_valid_until(sent: Duration, ttl: Duration) -> Duration {
 /// The wait queue of one lock: the keys under its prefix.
 #[derive(Clone, Debug)]
 pub struct LockWaitQueue {
-    /// The lock's escaped name, followed by a slash.
-    prefix: Vec<u8>,
+    /// The internal key whose name is a handle's prefix, the lock's escaped name and a slash.
+    prefix: Bytes,
+}
+
+/// What a key in a queue says about its contender.
+#[derive(Debug)]
+pub(super) struct Contender {
+    /// The version of the key's insert, even if the contender has changed its value since.
+    pub(super) token: u64,
+    pub(super) permits: u32,
+    pub(super) published: Bytes,
 }
 
 /// A key that a lease renews, such as a contender's key in a queue.
@@ -80,7 +90,7 @@ impl QueueWait {
         permits + permits / 4
     }
 
-    /// Counts an event of the watch. Returns whether the waiter, whose listed key is `own`, must read its queue again.
+    /// Counts an event of the watch. Returns whether the waiter, whose key is `own`, must read its queue again.
     pub(super) fn is_ended_by(&mut self, event: &Event, own: &[u8]) -> bool {
         let Event::Changes { changes, .. } = event else { return true };
         self.changes_left = self.changes_left.saturating_sub(changes.len());
@@ -89,9 +99,9 @@ impl QueueWait {
 }
 
 impl LockWaitQueue {
-    /// Returns the queue of the lock `name`.
-    pub fn for_lock(name: &[u8]) -> Self {
-        let mut prefix = Vec::new();
+    /// Returns the queue of the lock `name` of a handle with `prefix`.
+    pub fn for_lock(prefix: &[u8], name: &[u8]) -> Self {
+        let mut prefix = prefix.to_vec();
         for part in name.split(|byte| *byte == b'/') {
             // Escape a segment that begins like a contender's key. Otherwise the keys of the lock `orders/000017` would
             // be in the queue of `orders`. The escape character is escaped too, so that different names stay different.
@@ -101,13 +111,7 @@ impl LockWaitQueue {
             prefix.extend_from_slice(part);
             prefix.push(b'/');
         }
-        Self { prefix }
-    }
-
-    /// Returns the same queue under a handle's `prefix`.
-    #[must_use]
-    pub fn within(self, prefix: &[u8]) -> Self {
-        Self { prefix: [prefix, &self.prefix].concat() }
+        Self { prefix: InternalSpace::Locks.key(&prefix) }
     }
 
     /// Returns the queue's key range. After the prefix, each key continues with its version as 16 hex digits, which
@@ -119,26 +123,17 @@ impl LockWaitQueue {
 
     /// Returns the queue's prefix, followed by `digits`.
     fn key_with_suffix(&self, digits: &str) -> Bytes {
-        [&self.prefix, digits.as_bytes()].concat().into()
+        [&self.prefix[..], digits.as_bytes()].concat().into()
     }
 
-    /// Returns the transaction that inserts a key with `value` and `ttl` at the end of the queue, among the user's keys.
-    pub fn join_transaction(&self, value: &[u8], ttl: Duration) -> Transaction {
-        Transaction::new().push_for(&self.prefix, value, ttl)
-    }
-
-    /// As [`join_transaction`](Self::join_transaction), but inserts an internal key, which also records `permits`.
-    pub fn internal_join_transaction(&self, value: &[u8], permits: u32, ttl: Duration) -> Transaction {
-        Transaction::new().push_for(
-            InternalSpace::Locks.key(&self.prefix),
-            contender_value(permits, value),
-            ttl,
-        )
+    /// Returns the transaction that inserts a key with `value`, `permits` and `ttl` at the end of the queue.
+    pub fn join_transaction(&self, value: &[u8], permits: u32, ttl: Duration) -> Transaction {
+        Transaction::new().push_for(&self.prefix, contender_value(permits, value), ttl)
     }
 
     /// Returns the condition under which a key that joins is a holder at once: fewer than `permits` keys are ahead of
-    /// it, all for that number of permits. Unrelated keys in the queue's range count too, so a queue that fails the
-    /// condition may still have a free permit.
+    /// it, all for that number of permits. The keys of another lock in the queue's range count too, so a queue that
+    /// fails the condition may still have a free permit.
     pub fn free_permit_condition(&self, permits: u32) -> Condition {
         // With `since` at its maximum, the keys may have any version.
         Condition::Count { keys: self.keys(), pairs: 0..=permits.saturating_sub(1), since: u64::MAX }
@@ -150,16 +145,19 @@ impl LockWaitQueue {
         LeasedKey { key: self.key_with_suffix(&format!("{version:016x}000")), version }
     }
 
-    /// Returns whether `pair` has the key that [`join_transaction`](Self::join_transaction) would have given it. An
-    /// item that an application has pushed under the same prefix also matches, and differs only by having no TTL.
-    pub fn may_be_contender_key(&self, pair: &Pair) -> bool {
-        self.contender_key_at_version(pair.version).key == pair.key
+    /// Returns the contender that has stored `pair`, or `None` if that is for another lock. A handle's prefix is not
+    /// escaped, so a lock under the prefix `jobs/00001` has its keys in the range of the lock `jobs`.
+    pub(super) fn contender(&self, pair: &Pair) -> Option<Contender> {
+        let digits = pair.key.strip_prefix(&self.prefix[..])?.strip_suffix(b"000")?;
+        let token = u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()?;
+        let (permits, published) = split_contender_value(&pair.value);
+        Some(Contender { token, permits, published: pair.value.slice_ref(published) })
     }
 
     /// Returns the scan of the queue up to and including `entry`.
     pub fn scan_up_to(&self, entry: &LeasedKey) -> Scan {
         Scan {
-            keys: entry.listed().range_through(self.key_with_suffix("0000")),
+            keys: entry.range_through(self.key_with_suffix("0000")),
             after: None,
             limit: SCAN_PAGE_PAIRS_MAX,
         }
@@ -173,19 +171,6 @@ impl LockWaitQueue {
 }
 
 impl LeasedKey {
-    /// Returns a listed key as it is stored in the internal key space.
-    #[must_use]
-    pub fn internal(&self) -> Self {
-        Self { key: InternalSpace::Locks.key(&self.key), version: self.version }
-    }
-
-    /// Returns a contender's key as its queue lists it.
-    #[must_use]
-    pub fn listed(&self) -> Self {
-        let listed = InternalSpace::Locks.name_in(&self.key).unwrap_or(&self.key);
-        Self { key: self.key.slice_ref(listed), version: self.version }
-    }
-
     /// Returns the condition that the key still exists, with the same version.
     pub fn held_condition(&self) -> Condition {
         Condition::at(&self.key, self.version)
@@ -207,8 +192,7 @@ impl LeasedKey {
     /// [`LockWaitQueue::scan_up_to`] for this key, or its last `permits + 1` pairs.
     pub fn queue_state(&self, found: &Page, permits: u32) -> LockContenderState {
         // The scan ends at this key. If the page was cut short, the key may still be on a later page.
-        let listed = self.listed();
-        let is_in_page = found.pairs.last().is_some_and(|pair| pair.key == listed.key);
+        let is_in_page = found.pairs.last().is_some_and(|pair| pair.key == self.key);
         if !is_in_page && !found.more {
             return LockContenderState::Gone;
         }
@@ -220,7 +204,7 @@ impl LeasedKey {
 
         // A waiter watches the `permits` keys just ahead of it.
         match found.pairs.get(ahead.saturating_sub(permits as usize)) {
-            Some(first) => LockContenderState::Waits(listed.range_through(first.key.clone())),
+            Some(first) => LockContenderState::Waits(self.range_through(first.key.clone())),
             None => LockContenderState::Gone,
         }
     }

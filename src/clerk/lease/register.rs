@@ -113,8 +113,6 @@ impl Clerk {
 
     /// Stores the key for the first time, and returns its version.
     async fn store_registration(&self, key: &Bytes, value: &Bytes, ttl: Duration) -> Result<u64> {
-        // The version decides on the mark.
-        let _the_commit_fails_too = self.has_internal_space().await;
         let put = |guards: Transaction| self.mark_as_lease(guards.put_for(key, value, ttl));
 
         let refusal = match self.commit_unconditional(put(Transaction::new())).await {

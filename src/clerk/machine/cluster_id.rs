@@ -51,7 +51,7 @@ pub struct ServerClusterInfo {
 pub(super) struct ServerView {
     /// Whether the server is the in-process node.
     pub(super) is_own_node: bool,
-    /// The cluster from which the server's cluster was restored, if the server tells.
+    /// The cluster from which the server's cluster was restored, if any.
     pub(super) restored_from: Option<ClusterUuid>,
     /// Whether another server may still respond for the client's current cluster.
     pub(super) another_may_respond: bool,
@@ -188,8 +188,7 @@ impl CurrentCluster {
         let used = if self.is_used { Some((self.id, self.era)) } else { self.last_left };
         let Some((used_id, used_era)) = used else { return true };
 
-        // A node of release 0.8.0 does not tell the parent, so only its era counts.
-        era > used_era && (parent.is_none() || used_id.is_none() || parent == used_id || parent == self.id)
+        era > used_era && (used_id.is_none() || parent == used_id || (parent.is_some() && parent == self.id))
     }
 
     /// Returns whether the client keeps its cluster although `server` belongs to another. `era` is the server's era,
@@ -301,7 +300,7 @@ mod tests {
         assert!(matches!(cluster.judge(LAST_SERVER, report(OTHER, 1)), Refuse(OtherCluster, _)));
         assert!(matches!(cluster.judge(child_of(third), report(OTHER, 2)), Refuse(OtherCluster, _)));
         assert!(matches!(cluster.judge(child_of(OURS), report(OTHER, 2)), Change));
-        assert!(matches!(cluster.judge(LAST_SERVER, report(OTHER, 2)), Change), "a node of release 0.8.0");
+        assert!(matches!(cluster.judge(LAST_SERVER, report(OTHER, 2)), Refuse(OtherCluster, _)));
 
         // The first of two restores may give way to the second before it serves.
         cluster.change_to(report(OTHER, 2));

@@ -42,7 +42,7 @@ impl Pages {
         self
     }
 
-    /// Returns the next page, with at most `wanted` pairs. It lacks the TTLs if the cluster's version is below 7. Do
+    /// Returns the next page, with at most `wanted` pairs, and their TTLs if those were asked for. Do
     /// not call this after an error, or after a page that says that no more follow.
     ///
     /// # Errors

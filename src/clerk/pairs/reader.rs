@@ -44,7 +44,7 @@ pub(super) enum PageContent {
     PairsWithTtls,
 }
 
-/// A page, with the TTLs of its pairs if they were asked for and the member can tell them.
+/// A page, with the TTLs of its pairs if they were asked for.
 pub(super) struct FetchedPage {
     pub(super) page: Page,
     pub(super) ttls_ms: Option<Vec<Option<u64>>>,
@@ -296,14 +296,14 @@ async fn read_page(
 ) -> Result<FetchedPage> {
     let read = match (direction, content) {
         (Direction::Descending, _) => ReadSnapshotSelection::PageBack(scan),
-        (_, PageContent::Keys) if snapshot.serves_all_reads().await? => ReadSnapshotSelection::KeyPage(scan),
-        (_, PageContent::PairsWithTtls) if snapshot.serves_all_reads().await? => {
-            ReadSnapshotSelection::PageWithTtls(scan)
-        }
-        (Direction::Ascending, _) => ReadSnapshotSelection::Page(scan),
+        (_, PageContent::Keys) => ReadSnapshotSelection::KeyPage(scan),
+        (_, PageContent::PairsWithTtls) => ReadSnapshotSelection::PageWithTtls(scan),
+        (_, PageContent::Pairs) => ReadSnapshotSelection::Page(scan),
     };
     match snapshot.read(read).await? {
-        ReadSnapshotResponse::Page(page) => Ok(FetchedPage { page, ttls_ms: None }),
+        ReadSnapshotResponse::Page(page) if content != PageContent::PairsWithTtls => {
+            Ok(FetchedPage { page, ttls_ms: None })
+        }
         ReadSnapshotResponse::PageWithTtls { page, ttls_ms } if ttls_ms.len() == page.pairs.len() => {
             Ok(FetchedPage { page, ttls_ms: Some(ttls_ms) })
         }

@@ -18,7 +18,6 @@ use bytes::Bytes;
 use raftmap_process::runtime::{Boxed, boxed};
 use tokio::sync::{Notify, oneshot};
 
-use super::check_version;
 use super::hold::Hold;
 use super::keys::{Part, QueueKeys, Ticket, parse_attempts};
 use super::lookup::{FreeJob, Lookup};
@@ -274,7 +273,6 @@ impl Task {
             return Ok(lease.clone());
         }
         let Dispatcher { clerk, ttl, .. } = &*self.dispatcher;
-        check_version(clerk).await?;
         let lease = clerk.start_lease(*ttl, clerk.cached_limits().await?).keeper;
         Ok(self.memory().lease.insert(lease).clone())
     }

@@ -34,14 +34,10 @@ use super::error::{Error, Result};
 use super::lease::keeper::check_lease_ttl;
 use super::lease::timeout::WaitProgress;
 use super::{Attempt, Clerk, Restarts};
-use crate::kv::{PartsOwner, Transaction};
+use crate::kv::Transaction;
 
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
 const DEFAULT_ATTEMPTS: u32 = 5;
-/// How often, and at what interval, a call looks for the cluster version that queues need. A map of the last release gets it
-/// a moment after its open.
-const VERSION_CHECKS: u32 = 20;
-const VERSION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A work queue: see [`Clerk::queue`]. Cheap to clone.
 #[derive(Debug)]
@@ -58,8 +54,6 @@ struct Untyped {
     keys: QueueKeys,
     ttl: Duration,
     attempts_max: u32,
-    /// Makes the commit of a push fail if the map is too old for queues.
-    version_check: PartsOwner,
     /// Set by the first take.
     dispatcher: ForkGuarded<Arc<OnceLock<Arc<Dispatcher>>>>,
 }
@@ -93,7 +87,6 @@ impl Clerk {
             keys: QueueKeys::new(&self.prefix, name.as_ref()),
             ttl: DEFAULT_TTL,
             attempts_max: DEFAULT_ATTEMPTS,
-            version_check: PartsOwner::checking(|clerk| Box::pin(async move { check_version(&clerk).await })),
             dispatcher: ForkGuarded::new(Arc::default()),
         };
         Queue { untyped, format: PhantomData }
@@ -129,7 +122,7 @@ impl<F: Format> Queue<F> {
     /// Adds a job behind all others, and returns once it is on disk.
     ///
     /// # Errors
-    /// As [`Clerk::commit`]. [`Error::Unsupported`]: a member or a host still runs release 0.8.0.
+    /// As [`Clerk::commit`].
     #[doc(alias("enqueue", "send"))]
     pub fn push<V: JobValue<F>>(&self, value: V) -> impl Future<Output = Result<()>> + Send + use<'_, F, V> {
         self.push_after(value, Duration::ZERO)
@@ -149,11 +142,7 @@ impl<F: Format> Queue<F> {
         // The value is encoded before the future exists, so that the future is `Send` for any type.
         let push = value.encode().map(|value| self.untyped.keys.push(value, delay));
         let queue = &self.untyped;
-        async move {
-            let push = push?;
-            check_version(&queue.clerk).await?;
-            queue.clerk.with_whole_keys().apply(push).await.map(drop)
-        }
+        async move { queue.clerk.with_whole_keys().apply(push?).await.map(drop) }
     }
 
     /// Takes the first job that is due, and holds it until it is finished or dropped. Waits without a time limit, and
@@ -212,8 +201,8 @@ impl<F: Format> Queue<F> {
 
     /// Returns the steps of a push, for a transaction of the caller.
     fn push_parts(&self, value: impl JobValue<F>, delay: Duration) -> Result<Transaction> {
-        let Untyped { clerk, keys, version_check, .. } = &self.untyped;
-        Ok(keys.push(value.encode()?, delay).owned_by(clerk.as_owner()).owned_by(version_check.clone()))
+        let Untyped { clerk, keys, .. } = &self.untyped;
+        Ok(keys.push(value.encode()?, delay).owned_by(clerk.as_owner()))
     }
 }
 
@@ -238,23 +227,6 @@ impl Untyped {
             }
         }
     }
-}
-
-/// Fails unless the map keeps a queue's keys out of the user's ranges.
-async fn check_version(clerk: &Clerk) -> Result<()> {
-    for _ in 0..VERSION_CHECKS {
-        if clerk.has_internal_space().await? {
-            return Ok(());
-        }
-        // The caller may be polled outside any runtime.
-        let pause =
-            raftmap_process::runtime::boxed(async { tokio::time::sleep(VERSION_CHECK_INTERVAL).await });
-        let _has_ended = clerk.shared.runtime.spawn(pause).await;
-    }
-    Err(Error::Unsupported(
-        "queues need cluster version 7: upgrade all members, or all processes of a shared map, from 0.8.0"
-            .into(),
-    ))
 }
 
 impl<F> Clone for Queue<F> {

@@ -5,7 +5,6 @@
 //! 2. Each read names the id, and the client's state machine routes it to that member.
 //! 3. Dropping the snapshot sends a request to close it. If that request is lost, the snapshot expires.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::clerk::clock::time_since_boot;
@@ -26,8 +25,6 @@ pub(super) struct HeldSnapshot {
     pub(super) id: ReadSnapshotId,
     /// The system uptime in seconds at which the member was last told of a use.
     reported_at: AtomicU64,
-    /// Whether the cluster has version 7, once that is known.
-    serves_all_reads: OnceLock<bool>,
 }
 
 impl HeldSnapshot {
@@ -42,7 +39,7 @@ impl HeldSnapshot {
                 let id = ReadSnapshotId { index, token };
                 opening.taken = Some(id);
                 let reported_at = time_since_boot().as_secs().into();
-                Ok(Self { clerk: clerk.clone(), id, reported_at, serves_all_reads: OnceLock::new() })
+                Ok(Self { clerk: clerk.clone(), id, reported_at })
             }
             ResponseBody::Snapshot { response: ReadSnapshotResponse::TooMany, .. } => {
                 Err(Error::busy(Limit::Snapshots))
@@ -56,16 +53,6 @@ impl HeldSnapshot {
         // A lent map may serve the read, so that the member learns nothing of it.
         self.note_use();
         clerk.run_query(Query::Snapshot(ReadSnapshotRequest::Read(self.id, read).into()), clerk.reads).await
-    }
-
-    /// Returns whether the member serves the reads that require cluster version 7. Needs no quorum.
-    pub(super) async fn serves_all_reads(&self) -> Result<bool> {
-        if let Some(serves_all) = self.serves_all_reads.get() {
-            return Ok(*serves_all);
-        }
-        let serves_all =
-            self.clerk.has_seen_internal_space() || self.clerk.server_has_internal_space().await?;
-        Ok(*self.serves_all_reads.get_or_init(|| serves_all))
     }
 
     /// Tells the member now and then that the snapshot is in use, by a read of no keys.

@@ -7,7 +7,6 @@ use super::*;
 use crate::clerk::error::Error;
 use crate::clerk::{Clerk, ConnectionEventForwarder, Connector};
 use crate::kv::{Condition, Limits, Transacted};
-use crate::wire::client::{Metrics, SETTLED_CLUSTER_VERSION_COUNTER};
 use crate::wire::members::NodeInfo;
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -65,10 +64,6 @@ impl LocalServer for LockNode {
                 self.1.requests.lock().unwrap().push("scan");
                 self.0.deliver_responses([Response { id, body: Err(Refusal::NotAllowed) }]);
                 return SendOutcome::Sent;
-            }
-            RequestBody::Metrics => {
-                let counters = [(SETTLED_CLUSTER_VERSION_COUNTER, 7)];
-                ("version", ResponseBody::Metrics(Metrics::from_iter(counters)))
             }
             RequestBody::NodeInfo => {
                 let limits = Some(Limits::default());
@@ -146,10 +141,10 @@ async fn a_short_wait_for_a_lock_outlasts_a_slow_disk_of_the_map_in_its_own_proc
 }
 
 #[tokio::test]
-async fn a_client_requests_the_cluster_version_and_limits_once_for_all_its_leases() {
+async fn a_client_requests_the_limits_once_for_all_its_leases() {
     let (clerk, seen) = client_with_request_log();
     clerk.lease(DAY).await.unwrap();
-    assert_eq!(seen.take_request_names(), "open empty index version index limits");
+    assert_eq!(seen.take_request_names(), "open empty index limits");
     clerk.within("other/").lease(DAY).await.unwrap();
     let _registered = clerk.register("key", "value", DAY).await.unwrap();
     assert_eq!(seen.take_request_names(), "empty store");

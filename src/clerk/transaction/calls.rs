@@ -113,14 +113,7 @@ impl Clerk {
     /// Marks a transaction that sets the TTLs of a lease or a registration. A private map removes the marked keys when it
     /// is next opened, because their holders are gone. A cluster postpones their ends over an outage.
     pub(in crate::clerk) fn mark_as_lease(&self, transaction: Transaction) -> Transaction {
-        if self.is_private() {
-            transaction.with_lease_mark(LeaseKind::Private)
-        } else if self.has_seen_internal_space() {
-            // Before that version, a member may refuse the mark of a restricted client.
-            transaction.with_lease_mark(LeaseKind::Remote)
-        } else {
-            transaction
-        }
+        transaction.with_lease_mark(if self.is_private() { LeaseKind::Private } else { LeaseKind::Remote })
     }
 
     /// Checks `transaction` and commits it under this handle's prefix. `begin` enters it into the client's state

@@ -41,7 +41,7 @@ use std::time::{Duration, SystemTime};
 use raftmap::backup::{self as library, BackupError, VerifiedBackup};
 use raftmap::lines::pairs;
 use raftmap::restore::{self, ExportedItem, Found, RestoreError};
-use raftmap::results::{Bytes, Page, Scan, WithTtl};
+use raftmap::results::{Bytes, Page, Scan};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::os::OsFs;
 use raftmap::{Clerk, InternalSpace, Keys, Pair, is_internal};
@@ -286,19 +286,15 @@ async fn export_by_scan(
     prefix: &[u8],
     mut take: impl FnMut(ExportItem) -> Result<(), CliFailure>,
 ) -> Result<(), CliFailure> {
-    let mut pages = clerk.pages(Scan::prefix(prefix), true);
-    if clerk.has_internal_space().await? {
-        pages = pages.followed_by(Keys::prefix(queues_under(prefix)));
-    }
-    let mut page_lines = PageLines::new(clerk);
+    let mut pages = clerk.pages(Scan::prefix(prefix), true).followed_by(Keys::prefix(queues_under(prefix)));
     let mut after = None;
     loop {
-        let failed = |error| scan_failure(error, after.as_deref());
-        let (page, ttls) = pages.next(usize::MAX).await.map_err(failed)?;
+        let (page, ttls) =
+            pages.next(usize::MAX).await.map_err(|error| scan_failure(error, after.as_deref()))?;
 
         // The bytes of the whole page are reported with its first line.
         let mut bytes = page.pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-        for json in page_lines.of(&page, ttls).await.map_err(failed)? {
+        for json in page_lines(&page, ttls.unwrap_or_default()) {
             pages.note_use();
             take(ExportItem::Line { json, bytes: std::mem::take(&mut bytes) })?;
         }
@@ -315,51 +311,11 @@ fn queues_under(prefix: &[u8]) -> Bytes {
     InternalSpace::Queues.key(prefix)
 }
 
-/// Turns the pages of a running map into JSON lines.
-pub(in crate::cli) struct PageLines<'a> {
-    clerk: &'a Clerk,
-    /// Whether the user has been told that the lines are not of one point in time.
-    has_warned: bool,
-}
-
-impl<'a> PageLines<'a> {
-    pub(in crate::cli) fn new(clerk: &'a Clerk) -> Self {
-        Self { clerk, has_warned: false }
-    }
-
-    /// Returns the lines for the pairs of `page`.
-    pub(in crate::cli) async fn of(
-        &mut self,
-        page: &Page,
-        ttls: Option<Vec<Option<Duration>>>,
-    ) -> raftmap::Result<Vec<Value>> {
-        let Some(left) = ttls else { return self.of_present_pairs(page).await };
-        let at = SystemTime::now();
-        let line =
-            |(pair, left): (&Pair, _)| pairs::pair_to_json(&pair.key, &pair.value, pair.version, left, at);
-        Ok(page.pairs.iter().zip(left).map(line).collect())
-    }
-
-    /// Reads the keys of `page` a second time with their TTLs, which a read snapshot lacks below cluster version 7.
-    /// Omits the keys that were deleted or have expired meanwhile.
-    async fn of_present_pairs(&mut self, page: &Page) -> raftmap::Result<Vec<Value>> {
-        let reread = self.clerk.ttls_of(&page.pairs).await?;
-        let read_at = SystemTime::now();
-
-        let mut lines = Vec::new();
-        for (pair, present) in page.pairs.iter().zip(reread) {
-            let is_unchanged = present.as_ref().is_some_and(|present| present.found.version == pair.version);
-            if !is_unchanged && !std::mem::replace(&mut self.has_warned, true) {
-                output::print_note(
-                    "raftmap: keys have changed meanwhile, and the lines are not of one point in time: upgrade all members",
-                );
-            }
-            if let Some(WithTtl { found, left, .. }) = present {
-                lines.push(pairs::pair_to_json(&pair.key, &found.value, found.version, left, read_at));
-            }
-        }
-        Ok(lines)
-    }
+/// Returns the JSON lines for the pairs of `page`, of whose TTLs `left` is left by now.
+pub(in crate::cli) fn page_lines(page: &Page, left: Vec<Option<Duration>>) -> Vec<Value> {
+    let at = SystemTime::now();
+    let line = |(pair, left): (&Pair, _)| pairs::pair_to_json(&pair.key, &pair.value, pair.version, left, at);
+    page.pairs.iter().zip(left).map(line).collect()
 }
 
 /// Prints the export on stdout, and its progress on stderr.

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStringExt;
 
 use raftmap::Keys;
 
-use super::export::PageLines;
+use super::export::page_lines;
 use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::{self, ListOutputStyle, ListPrinter, OutputStyle};
@@ -67,17 +67,10 @@ impl ScanArgs {
         let keys = Keys::Prefix(self.prefix.into_vec().into());
         let scan = raftmap::results::Scan { keys, after: after.clone(), limit: FIRST_PAGE_PAIRS };
         let mut pages = clerk.pages(scan, self.json_lines);
-        let mut page_lines = PageLines::new(&clerk);
         let mut left = self.limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
 
         let more = loop {
-            let read = async {
-                let (page, ttls) = pages.next(left).await?;
-                // JSON lines have the format of `export`, so that `import` can take them.
-                let lines = if self.json_lines { Some(page_lines.of(&page, ttls).await?) } else { None };
-                Ok((page, lines))
-            };
-            let (page, lines) = match read.await {
+            let (page, ttls) = match pages.next(left).await {
                 Ok(read) => read,
                 Err(error) => {
                     list.abandon();
@@ -86,8 +79,9 @@ impl ScanArgs {
             };
 
             left = left.saturating_sub(page.pairs.len());
-            match lines {
-                Some(lines) => lines.into_iter().try_for_each(|line| {
+            match ttls {
+                // JSON lines have the format of `export`, so that `import` can take them.
+                Some(ttls) => page_lines(&page, ttls).into_iter().try_for_each(|line| {
                     pages.note_use();
                     list.push(String::new, || line)
                 })?,

@@ -14,7 +14,6 @@ use serde::{Deserialize, Serialize};
 
 use super::scan::Keys;
 use crate::codec::octets;
-use crate::kv::internal::INTERNAL_PREFIX;
 
 /// The lengths to which keys are cut, from the newest changes to the oldest. The last leaves at most 256 keys and as many prefixes.
 const KEY_LENGTHS: [usize; 6] = [usize::MAX, 32, 16, 8, 4, 1];
@@ -84,11 +83,10 @@ impl ChangedKeys {
 impl LatestChange {
     fn may_concern(&self, keys: &Keys) -> bool {
         if !self.is_prefix {
-            return keys.key_as_watched(&self.key).is_some();
+            return keys.reaches(&self.key);
         }
 
-        let may_be_contender = self.key.first() == INTERNAL_PREFIX.first() && keys.watches_contenders();
-        may_be_contender || keys.reaches(&self.key) || keys.start_key().starts_with(&self.key)
+        keys.reaches(&self.key) || keys.start_key().starts_with(&self.key)
     }
 }
 

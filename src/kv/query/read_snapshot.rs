@@ -79,9 +79,9 @@ pub enum ReadSnapshotSelection {
     PageBack(Scan),
     /// The number of pairs, up to the scan's limit.
     Count(Scan),
-    /// A page in ascending key order whose values are left empty. Requires cluster version 7.
+    /// A page in ascending key order whose values are left empty.
     KeyPage(Scan),
-    /// A page in ascending key order, with the TTLs of its keys. Requires cluster version 7.
+    /// A page in ascending key order, with the TTLs of its keys.
     PageWithTtls(Scan),
 }
 

@@ -54,7 +54,7 @@ pub enum SelectTarget {
     PageBack(Scan),
     /// A page of pairs whose values are left empty. Requires client protocol 5.
     KeyPage(Scan),
-    /// A page of outlines. Requires cluster version 7.
+    /// A page of outlines.
     Outlines(Scan),
 }
 
@@ -172,7 +172,7 @@ impl StateMachine {
 
         Ok(match &select.wanted {
             SelectTarget::Page(scan) => SelectResult::Page(self.scan(scan)?),
-            SelectTarget::PageBack(scan) => SelectResult::Page(self.serve_scan_back(scan)?),
+            SelectTarget::PageBack(scan) => SelectResult::Page(self.pairs.scan_back(scan)?),
             SelectTarget::KeyPage(scan) => SelectResult::Page(self.pairs.scan_keys(scan)?),
             SelectTarget::Outlines(scan) => SelectResult::Page(self.scan_outlines(scan)?),
             SelectTarget::Keys(keys) => {

@@ -29,7 +29,6 @@ use super::history::{ChangeHistory, KeyEffect};
 use super::scan::{Keys, Page, SCAN_PAGE_PAIRS_MAX, Scan};
 use crate::codec::{self, octets, optional_octets};
 use crate::kv::layers::ReadResult;
-use crate::kv::lock_queues::split_contender_value;
 use crate::kv::machine::StateMachine;
 
 /// The maximum size of the changes in one response, in bytes. A single entry with more changes is reported as a gap,
@@ -109,24 +108,14 @@ impl WatchRequest {
         self.keys.longest_bound_length().max(loaded_key_length)
     }
 
-    /// Returns a change of the history as the client gets it, or `None` if the client does not need it. A key that is
-    /// not loaded yet will arrive with a later page.
-    fn reported<'a>(&self, (index, stored_key, effect): RecordedChange<'a>) -> Option<RecordedChange<'a>> {
-        let key = self.keys.key_as_watched(stored_key)?;
+    /// Returns whether the client needs the changes of `key`. A key that is not loaded yet will arrive with a later page.
+    fn reports(&self, key: &[u8]) -> bool {
         let is_loaded = match &self.through {
             MirrorLoadProgress::Nothing => false,
             MirrorLoadProgress::Key(last) => key <= &last[..],
             MirrorLoadProgress::All => true,
         };
-
-        // Only a contender for a lock is reported under another key.
-        let effect = match effect {
-            KeyEffect::Stored(value) if key.len() != stored_key.len() => {
-                KeyEffect::Stored(split_contender_value(value).1)
-            }
-            _ => effect,
-        };
-        is_loaded.then_some((index, key, effect))
+        is_loaded && self.keys.reaches(key)
     }
 }
 
@@ -165,7 +154,7 @@ impl StateMachine {
     pub fn serve_watch(&self, history: &ChangeHistory, watch: &WatchRequest) -> ReadResult<WatchResponse> {
         let (mut response, scan) = self.plan_watch_response(history, watch);
         if let Some(scan) = scan {
-            response.page = Some(self.serve_scan(&scan)?);
+            response.page = Some(self.scan(&scan)?);
         }
         Ok(response)
     }
@@ -214,7 +203,7 @@ impl StateMachine {
         let applied = self.applied.index.0;
         // Find the entry.
         let after = history.complete_for(&watch.keys, watch.after).min(applied);
-        let mut changes = history.changes_after(after).filter_map(|change| watch.reported(change)).peekable();
+        let mut changes = history.changes_after(after).filter(|(_, key, _)| watch.reports(key)).peekable();
         let Some((entry, ..)) = changes.peek().copied() else {
             return WatchResponse::without_changes(after..applied);
         };
@@ -240,7 +229,7 @@ impl StateMachine {
 fn whole_entries_response(history: &ChangeHistory, watch: &WatchRequest, applied: u64) -> WatchResponse {
     // Start later than requested if the history does not reach back far enough.
     let after = history.complete_for(&watch.keys, watch.after).min(applied);
-    let changes = history.changes_after(after).filter_map(|change| watch.reported(change));
+    let changes = history.changes_after(after).filter(|(_, key, _)| watch.reports(key));
 
     let mut response = WatchResponse::without_changes(after..applied);
     let mut bytes = 0;

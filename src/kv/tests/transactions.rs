@@ -361,3 +361,34 @@ fn many_keys_that_expire_at_once_are_removed_over_several_entries() {
     });
     assert!(left.iter().all(|(found, expected)| found == expected), "{left:?}");
 }
+
+/// Stored logs have the older forms, so their results must never change.
+#[test]
+fn each_form_of_taking_a_free_permit_counts_its_own_contenders() {
+    use crate::kv::{InternalSpace, contender_value};
+
+    let (of_user, internal) = (Bytes::from("jobs/"), InternalSpace::Locks.key(b"jobs/"));
+    let join = |queue: &Bytes, permits| Transaction::new().push_for(queue, contender_value(permits, b""), Duration::MAX);
+    let check = |ahead: &[(&Bytes, u32)], in_the_way: [Option<u64>; 3]| {
+        let forms = [(&internal, &internal), (&of_user, &internal), (&of_user, &of_user)];
+        for ((counted, pushed_to), expected) in forms.into_iter().zip(in_the_way) {
+            let mut log = Log::new(Limits::default());
+            for (queue, permits) in ahead {
+                log.transact(join(queue, *permits)).unwrap();
+            }
+            let keys = Keys::prefix([&counted[..], b"0000"].concat());
+            let take = join(pushed_to, 2).when(Condition::Count { keys, pairs: 0..=1, since: u64::MAX });
+            let found = match log.transact(take).unwrap() {
+                Transacted::Unmet { current, .. } => Some(current),
+                Transacted::Done { .. } => None,
+            };
+            assert_eq!(found, expected, "{counted:?}, {pushed_to:?} behind {ahead:?}");
+        }
+    };
+
+    check(&[(&internal, 2)], [None; 3]);
+    check(&[(&internal, 3)], [Some(1); 3]);
+    check(&[(&internal, 2), (&internal, 2)], [Some(2); 3]);
+    check(&[(&of_user, 2)], [None, Some(1), None]);
+    check(&[(&of_user, 2), (&internal, 2)], [None, Some(2), Some(2)]);
+}

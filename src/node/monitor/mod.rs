@@ -10,7 +10,6 @@ mod prometheus_text;
 mod ready;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 pub use self::changes::ClusterChanges;
@@ -55,8 +54,6 @@ pub struct Monitor {
     /// Whether the node's options name another node.
     #[cfg_attr(not(feature = "metrics"), expect(dead_code))]
     expects_peers: bool,
-    /// Whether `wait_serving` or `wait_ready` has succeeded, which ends the application's start.
-    has_started: Arc<AtomicBool>,
 }
 
 /// How a monitor's requests reach the node.
@@ -92,7 +89,6 @@ impl Monitor {
             endpoint,
             listen: options.config.listen.into(),
             expects_peers: options.lists_other_nodes(),
-            has_started: Arc::default(),
         }
     }
 

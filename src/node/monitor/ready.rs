@@ -34,16 +34,12 @@ enum Goal {
 impl Monitor {
     /// Implements [`Node::wait_serving`](crate::Node::wait_serving).
     pub(crate) async fn wait_serving(&self, deadline: Duration) -> Result<()> {
-        self.wait_for(Goal::Serving, deadline).await?;
-        self.has_started.store(true, Ordering::Relaxed);
-        Ok(())
+        self.wait_for(Goal::Serving, deadline).await
     }
 
     /// Implements [`Node::wait_ready`](crate::Node::wait_ready).
     pub(crate) async fn wait_ready(&self, deadline: Duration) -> Result<()> {
-        self.wait_for(Goal::Cluster, deadline).await?;
-        self.has_started.store(true, Ordering::Relaxed);
-        Ok(())
+        self.wait_for(Goal::Cluster, deadline).await
     }
 
     /// Waits until this node is ready, whatever the state of the other members.
@@ -154,9 +150,7 @@ impl Monitor {
         let of_leader = self.clerk.with_deadline(deadline).members().await?;
         match self.report().await?.stop_obstacle(&of_leader) {
             None => Ok(()),
-            // An application that exits if its first wait fails must still start while another machine is dead.
-            Some(obstacle) if obstacle.is_absence && !self.has_started.load(Ordering::Relaxed) => Ok(()),
-            Some(obstacle) => Err(Error::NotReady { why: obstacle.why }),
+            Some(why) => Err(Error::NotReady { why }),
         }
     }
 

@@ -347,7 +347,7 @@ impl Replica {
         Ok(match query {
             Query::Get { key } => (1, ResponseBody::Got { index, found: self.map.get(key)? }),
             Query::Scan(scan) => {
-                (SCAN_PAGE_READ_COST, ResponseBody::Page { index, page: self.map.serve_scan(scan)? })
+                (SCAN_PAGE_READ_COST, ResponseBody::Page { index, page: self.map.scan(scan)? })
             }
             Query::Len => {
                 // The count walks over all overdue keys.

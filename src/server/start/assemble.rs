@@ -14,7 +14,7 @@
 //! client.
 
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use raftmap_net::{
     BoundPort, CertificateName, CertificateRole, ClientEndpoint, ClusterId, Identity, PeerConfig,
@@ -64,9 +64,6 @@ use crate::server::running::{MemberNetwork, NodeLink, RunningNode};
 use crate::server::shutdown::{
     NodeThreads, fall_silent_after_fault, stop_node_with_runtime, supervise_threads,
 };
-
-/// How often a node without a token looks for a challenge. Release 0.8.0 takes over if it has no answer in five seconds.
-const CHALLENGE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The bound port and the identity of a node that does not accept connections yet.
 pub(crate) struct BoundNetwork {
@@ -145,35 +142,14 @@ pub(crate) fn start_node<F: Fs>(
             source,
         })?;
     }
-    if let Some(tenure) = tenure.clone().filter(Tenure::can_lapse) {
+    if let Some(tenure) = tenure.filter(Tenure::can_lapse) {
         shared.shelf.tenure.get_or_init(|| tenure);
     } else if options.kind.is_host() {
         shared.views.get_or_init(|| Views::new(shared.shelf.clone(), usable_memory));
     }
-    let tokenless = tenure.filter(|tenure| !tenure.can_lapse() && network.is_some());
 
     // After an error, closing the inbox stops the threads that were already started.
-    let node =
-        assemble_node(fs, options, network, dir_guard, opened, &shared).inspect_err(|_| shared.close())?;
-    if let Some(tenure) = tokenless {
-        node.runtime.handle().spawn(boxed(answer_challenges(tenure, shared)));
-    }
-    Ok(node)
-}
-
-/// Shows a process of release 0.8.0 on another mount of a local disk that this node runs, even while it writes nothing.
-async fn answer_challenges(tenure: Tenure, shared: Arc<SharedNodeState>) {
-    loop {
-        tokio::time::sleep(CHALLENGE_POLL_INTERVAL).await;
-        if shared.inbox.is_closed() {
-            return;
-        }
-        if let Err(error) = tenure.confirm()
-            && error.kind() == std::io::ErrorKind::ResourceBusy
-        {
-            return shared.stop_with_fault(StopReason::Storage(error.to_string()));
-        }
-    }
+    assemble_node(fs, options, network, dir_guard, opened, &shared).inspect_err(|_| shared.close())
 }
 
 /// Starts the parts of the node, in the order that the module's documentation lists.

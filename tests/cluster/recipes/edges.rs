@@ -42,6 +42,8 @@ async fn unrelated_keys_under_the_prefix_of_a_lock_do_not_hold_the_lock() {
     for key in ["jobs/0", "jobs/0000000000000001000", "jobs/config"] {
         map.put(key, "data").await.unwrap();
     }
+    map.apply(Transaction::new().push_for("jobs/", "item", HOUR)).await.unwrap();
+    let _of_a_longer_name = map.within("jobs/00000").lease(HOUR).await.unwrap().lock("").await.unwrap();
     assert_eq!(map.holder("jobs").await.unwrap(), None);
     let lease = map.lease(HOUR).await.unwrap();
     let lock = within_deadline(lease.lock("jobs")).await.unwrap();

@@ -119,7 +119,7 @@ impl Model {
     }
 
     pub fn pairs_at(&self, keys: &Keys, index: u64) -> Vec<(&Bytes, &Versioned)> {
-        let within = self.change_indexes.keys().filter(|key| keys.contains(key));
+        let within = self.change_indexes.keys().filter(|key| keys.reaches(key));
         within.filter_map(|key| Some((key, self.value_at(key, index)?))).collect()
     }
 

@@ -98,16 +98,17 @@ fn mirrored_keys() -> Keys {
 
 /// A transaction that joins the lock's queue only if a permit is free.
 fn try_lock_transaction(permits: u32) -> Transaction {
-    let join = lock_queue().join_transaction(b"", TTL).when(lock_queue().free_permit_condition(permits));
+    let join =
+        lock_queue().join_transaction(b"", permits, TTL).when(lock_queue().free_permit_condition(permits));
     join.with_lease_mark(LeaseKind::Remote)
 }
 
-fn join_transaction() -> Transaction {
-    lock_queue().join_transaction(b"", TTL).with_lease_mark(LeaseKind::Remote)
+fn join_transaction(permits: u32) -> Transaction {
+    lock_queue().join_transaction(b"", permits, TTL).with_lease_mark(LeaseKind::Remote)
 }
 
 fn lock_queue() -> LockWaitQueue {
-    LockWaitQueue::for_lock(b"r/lock")
+    LockWaitQueue::for_lock(b"", b"r/lock")
 }
 
 impl Default for RecipeState {
@@ -151,7 +152,7 @@ impl RecipeState {
             ),
             Recipe::Lock => match (&self.candidacy, rng.below(8)) {
                 (None, 0..3) => RecipeRequest::Commit(try_lock_transaction(permits)),
-                (None, _) => RecipeRequest::Commit(join_transaction()),
+                (None, _) => RecipeRequest::Commit(join_transaction(permits)),
                 (Some(LockCandidacy { place, holds: true, .. }), 0) => {
                     let leave = place.removal_transaction();
                     self.candidacy = None;
@@ -420,7 +421,7 @@ impl World {
                 );
                 match result {
                     _ if open.recipe != Recipe::Lock => {}
-                    Ok(Transacted::Done { version, .. }) if asked == join_transaction() => {
+                    Ok(Transacted::Done { version, .. }) if asked == join_transaction(permits) => {
                         own.candidacy = Some(LockCandidacy {
                             place: lock_queue().contender_key_at_version(version),
                             valid_until: sure,

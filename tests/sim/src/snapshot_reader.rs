@@ -71,7 +71,7 @@ impl SnapshotReader {
     }
 }
 
-/// Returns whether `response` lacks exactly the keys whose TTLs had ended by some past time. It may still have the lock's keys.
+/// Returns whether `response` lacks exactly the keys whose TTLs had ended by some past time.
 fn hides_only_expired_keys(
     model: &Model,
     read: &ReadSnapshotSelection,
@@ -80,10 +80,8 @@ fn hides_only_expired_keys(
 ) -> bool {
     let ends = &model.applied_entry(index).ttl_ends;
     let times: BTreeSet<u64> = ends.values().copied().filter(|end| *end <= model.highest_present).collect();
-    times.into_iter().flat_map(|time| [(time, false), (time, true)]).any(|(time, spares_leases)| {
-        let is_hidden = |key: &[u8]| {
-            ends.get(key).is_some_and(|end| *end <= time) && !(spares_leases && key.starts_with(b"r/lock/"))
-        };
+    times.into_iter().any(|time| {
+        let is_hidden = |key: &[u8]| ends.get(key).is_some_and(|end| *end <= time);
         *response == expected_response(model, read, index, is_hidden)
     })
 }

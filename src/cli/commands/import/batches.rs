@@ -156,10 +156,6 @@ async fn put_imported_pair(
 ) -> Result<PairOutcome, PairError> {
     let ImportedPair { key, value, .. } = pair;
     let job_key = InternalSpace::Queues.name_in(key);
-    if job_key.is_some() && !clerk.has_internal_space().await.map_err(PairError::Call)? {
-        let why = "the file has jobs, which need cluster version 7: finish the upgrade from 0.8.0";
-        return Err(PairError::Call(raftmap::Error::Unsupported(why.into())));
-    }
     let (writer, key) =
         job_key.map_or((clerk.clone(), &key[..]), |key| (clerk.internal(InternalSpace::Queues), key));
 

@@ -17,7 +17,6 @@ use std::net::ToSocketAddrs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raftmap::admin::cluster_status::NEWEST_CLUSTER_VERSION;
 use raftmap::net::listen::{ListenAddress, all_interfaces};
 use raftmap::settings::Repair;
 use raftmap::{Address, NodeConfig, NodeOptions, redis};
@@ -29,8 +28,6 @@ use crate::cli::args::{duration, members, standalone};
 use crate::cli::exit::{CliFailure, chain};
 use crate::cli::terminal::systemd;
 
-/// The variable with which release 0.8.0 held the cluster version back.
-const MAX_PROTOCOL_VARIABLE: &str = "RAFTMAP_MAX_PROTOCOL";
 /// The shortest `--session-ttl`.
 const SESSION_TTL_MIN: Duration = Duration::from_millis(100);
 /// The smallest `--max-raft-state` that causes no warning, in bytes.
@@ -277,7 +274,7 @@ pub(in crate::cli) fn serve_environment_variables() -> Vec<OsString> {
     command
         .get_arguments()
         .filter_map(|arg| arg.get_env().map(OsString::from))
-        .chain([systemd::SYSTEMD_SOCKET_VARIABLE.into(), MAX_PROTOCOL_VARIABLE.into()])
+        .chain([systemd::SYSTEMD_SOCKET_VARIABLE.into()])
         .collect()
 }
 
@@ -418,14 +415,6 @@ impl ServeArgs {
 
     /// Combines `config` with the remaining flags, and validates the result.
     pub(super) fn options(self, config: NodeConfig) -> Result<NodeOptions, CliFailure> {
-        // Ignoring the variable would raise a cluster version that the operator means to hold back.
-        if std::env::var_os(MAX_PROTOCOL_VARIABLE).is_some_and(|value| !value.is_empty()) {
-            return Err(CliFailure::usage(format!(
-                "{MAX_PROTOCOL_VARIABLE} is set, but this release cannot hold the cluster version back: it raises the data to \
-                 version {NEWEST_CLUSTER_VERSION}, which cannot be undone; to go on, take a backup and unset the variable"
-            )));
-        }
-
         let mut options = NodeOptions::of(config).join(self.join.concat());
         if self.id.is_none() {
             options = options.standalone();

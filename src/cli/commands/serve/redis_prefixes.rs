@@ -20,8 +20,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// What an attempt to record a member's prefixes has found.
 enum Agreement {
     Recorded,
-    /// The cluster's version has no place for records.
-    Unknown,
     /// The member with this id has these other prefixes.
     Disputed(u64, Vec<String>),
 }
@@ -43,7 +41,7 @@ pub(super) async fn serve_while_members_agree(
                 "the Redis port is closed, because node {other} has the prefixes {theirs:?}, and so other keys: restart this \
                  node with the same --redis-prefix, or that node with this one's"
             ),
-            Ok(Agreement::Disputed(..) | Agreement::Unknown) | Err(_) => {}
+            Ok(Agreement::Disputed(..)) | Err(_) => {}
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -59,9 +57,6 @@ pub(super) async fn serve_while_members_agree(
 }
 
 async fn record_prefixes(clerk: &Clerk, id: u64, prefixes: &[String]) -> raftmap::Result<Agreement> {
-    if !clerk.has_internal_space().await? {
-        return Ok(Agreement::Unknown);
-    }
     let records = clerk.internal(InternalSpace::RedisPrefixes);
     let (key, record) = (id.to_string(), encode(prefixes));
 

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
-use crate::kv::{InternalSpace, WatchRequest};
+use crate::kv::WatchRequest;
 use crate::replica::machine::{ClientId, Requester};
 
 /// The maximum number of watch requests that one connection may have waiting. Further requests get `Busy`.
@@ -86,15 +86,11 @@ impl ParkedWatches {
         }
 
         // A matching prefix is not enough: the key must be in the watched range, and the change new to the client.
-        // The queue of a lock is watched under the lock's name.
         let mut concerned = self.ids_under_prefixes_of(key);
-        if let Some(listed) = InternalSpace::Locks.name_in(key) {
-            concerned.extend(self.ids_under_prefixes_of(listed));
-        }
         concerned.retain(|id| {
-            self.parked.get(id).is_some_and(|parked| {
-                parked.watch.after < index && parked.watch.keys.key_as_watched(key).is_some()
-            })
+            self.parked
+                .get(id)
+                .is_some_and(|parked| parked.watch.after < index && parked.watch.keys.reaches(key))
         });
 
         for id in concerned {
