@@ -216,7 +216,7 @@ fn a_write_whose_every_attempt_was_refused_is_not_in_doubt() {
         let second = take_only_request(&mut machine, B);
         respond(&mut machine, 402, B, second.id, Err(refusal.clone()));
         let cancellation = take_only_request(&mut machine, B).body;
-        assert!(matches!(cancellation, RequestBody::Transact(_)), "the first attempt may still be executed");
+        assert!(matches!(cancellation, RequestBody::Cancel(_)), "the first attempt may still be executed");
         respond(&mut machine, 403, A, first.id, Err(refusal.clone()));
         assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(refusal));
     }

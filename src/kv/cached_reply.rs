@@ -17,6 +17,7 @@
 //! | 9    | a transaction that was applied              | new version            | the number it returned  |
 //! | 10   | a transaction with an unmet condition       | index of the condition | version or count found  |
 //! | 11   | a transaction that was aborted              | index of the step      | code of the reason      |
+//! | 12   | a cancellation                              |                        |                         |
 //!
 //! Unused numbers are 0. The kinds are part of the snapshot format and must not change. Kinds 9 and above occur only in
 //! snapshot format version 2.
@@ -74,6 +75,8 @@ impl From<Result<Transacted, Aborted>> for CachedReply {
 }
 
 impl CachedReply {
+    pub(super) const CANCELLED: Self = Self { kind: 12, first: 0, second: 0 };
+
     /// Returns the reply to a command, or `None` if this is not a valid reply to a command.
     pub(super) fn to_reply(self) -> Option<Reply> {
         Some(match (self.kind, self.first, self.second) {
@@ -111,7 +114,7 @@ impl CachedReply {
 
     /// Returns whether a snapshot of the format `version` may contain this reply.
     pub(super) fn is_valid_in_format(self, version: u8) -> bool {
-        let allows_transactions = version > FIRST_SNAPSHOT_FORMAT_VERSION;
-        self.to_reply().is_some() || (allows_transactions && self.to_transaction_result().is_some())
+        let is_of_later_format = self == Self::CANCELLED || self.to_transaction_result().is_some();
+        self.to_reply().is_some() || (is_of_later_format && version > FIRST_SNAPSHOT_FORMAT_VERSION)
     }
 }

@@ -3,65 +3,44 @@
 //! Suppose that a client's write gets no response, and the leader refuses the retry, for example because the map is at
 //! its quota. The client cannot report a failure yet: the first attempt may still be on its way, and be executed later.
 //!
-//! The client therefore sends a *cancellation* with the write's sequence number. This is a transaction without steps,
-//! whose only condition is never met. A client's session executes each sequence number once, so the order of the log
-//! decides between the two:
+//! The client therefore sends a *cancellation*, a [`Request::Cancel`] with the write's sequence number. A client's session
+//! executes each sequence number once, so the order of the log decides between the two:
 //!
-//! - If the cancellation comes first, it uses up the number, and no attempt of the write is ever executed.
-//! - If the write comes first, the cancellation is refused, and the session holds the write's reply.
-//!
-//! A cancellation is an ordinary transaction, so members of any release that has transactions can apply it.
+//! - If the cancellation comes first, it uses up the number. It and every later attempt get [`ApplyOutcome::Cancelled`].
+//! - If the write comes first, the cancellation gets the write's reply.
 
 use raftmap_storage::types::Position;
 
-use super::command::{ApplyOutcome, Proposal, Request};
-use super::internal::key_for_rights;
+use super::cached_reply::CachedReply;
+use super::command::{ApplyOutcome, Proposal, Request, RequestId, SessionOwner};
 use super::machine::StateMachine;
-use super::operation::WriteOperation;
+use super::session::ExecutedRequest;
+use super::snapshot::format::NEWEST_SNAPSHOT_FORMAT_VERSION;
 use super::store::pairs::PairStore;
-use super::transaction::{Condition, Transaction, TransactionWriteStep};
-
-/// A version that no key ever has, because no log reaches this index.
-const IMPOSSIBLE_KEY_VERSION: u64 = u64::MAX;
-/// The number of bytes of the write's key that a cancellation repeats. A certificate grants rights on key prefixes of
-/// at most this length, so the shortened key needs the same rights as the whole key.
-const WRITE_CANCELLATION_KEY_BYTES_MAX: usize = 256;
-
-/// Returns the part of `key` that a cancellation repeats.
-fn shortened(key: &[u8]) -> &[u8] {
-    let excess = key_for_rights(key).len().saturating_sub(WRITE_CANCELLATION_KEY_BYTES_MAX);
-    &key[..key.len() - excess]
-}
-
-impl Transaction {
-    /// Returns the cancellation for a write of `key`. Any client that may write the key may also send the cancellation.
-    pub(crate) fn cancellation_of(key: &[u8]) -> Self {
-        Self::new().when(Condition::at(shortened(key), IMPOSSIBLE_KEY_VERSION))
-    }
-
-    /// Returns whether this transaction has the form of a cancellation.
-    pub(crate) fn cancels_in_doubt_write(&self) -> bool {
-        let ([Condition::At { key, version }], []) = self.parts() else { return false };
-        *version == IMPOSSIBLE_KEY_VERSION && key.len() == shortened(key).len()
-    }
-
-    /// Returns the key of the first step, or the start of its range. Returns `None` if there are no steps.
-    pub(crate) fn first_written_key(&self) -> Option<&[u8]> {
-        self.steps.first().map(TransactionWriteStep::key)
-    }
-}
-
-impl WriteOperation<'_> {
-    /// Returns whether this write has the form of a cancellation.
-    pub(crate) fn cancels_in_doubt_write(&self) -> bool {
-        let Self::Transaction(transaction) = self else { return false };
-
-        // Check for steps first, so that ordinary transactions are not copied.
-        transaction.step_count == 0 && Transaction::from(*transaction).cancels_in_doubt_write()
-    }
-}
 
 impl StateMachine {
+    /// Lets the current entry take the sequence number of `id`, unless an earlier entry has.
+    pub(super) fn cancel(&mut self, owner: SessionOwner, id: RequestId) -> ApplyOutcome {
+        // The first snapshot format cannot hold the cached reply.
+        self.version = NEWEST_SNAPSHOT_FORMAT_VERSION;
+
+        match self.sessions.begin_request(owner, id, self.log_time, &self.limits) {
+            Err(reason) => ApplyOutcome::Refused { reason },
+            Ok((Some(ExecutedRequest { at, reply, .. }), _)) => {
+                match (reply.to_reply(), reply.to_transaction_result()) {
+                    (Some(reply), _) => ApplyOutcome::Duplicate { at, reply },
+                    (None, Some(result)) => ApplyOutcome::Transacted { at, result },
+                    (None, None) => ApplyOutcome::Cancelled { at },
+                }
+            }
+            Ok((None, slot)) => {
+                let (at, reply) = (self.applied.index, CachedReply::CANCELLED);
+                slot.record(ExecutedRequest { sequence: id.sequence, at, reply, fingerprint: None });
+                ApplyOutcome::Cancelled { at }
+            }
+        }
+    }
+
     /// Returns the outcome of a request whose sequence number was executed before, so that the leader can answer a
     /// retry without appending an entry. Returns `None` if the session has no reply for that number.
     pub(crate) fn cached_outcome(&self, request: &Request) -> Option<ApplyOutcome> {

@@ -15,8 +15,8 @@
 //!
 //! Applying a proposal yields an [`ApplyOutcome`], which contains the [`Reply`] if the request was a command.
 //!
-//! These types are stored in the log with bincode, which identifies variants and fields by position. New variants and
-//! fields must therefore go at the end.
+//! These types are stored in the log with bincode, which identifies variants and fields by position. A new fact therefore
+//! gets a new variant at the end. A node that meets an unknown variant stops, because skipping it would change its map.
 
 use std::fmt;
 
@@ -232,28 +232,46 @@ pub enum Request {
     },
     /// Advance log time only, so that idle sessions expire when nothing else is written.
     Tick,
-    /// Execute a transaction exactly once. Requires cluster version 2.
+    /// Execute a transaction exactly once.
     Transact {
         /// The requesting client.
         owner: SessionOwner,
         /// The transaction and its request id.
         transact: Transact,
     },
-    /// Advance log time over an outage, which does not count for sessions and leases. Requires cluster version 7.
+    /// Advance log time over an outage, which does not count for sessions and leases.
     Resume {
         /// The keys whose TTLs are those of leases.
         #[serde(deserialize_with = "codec::deserialize_at_most::<RESUMED_KEYS_MAX, _, _>")]
         leased: Vec<SelectedKey>,
     },
+    /// As [`Request::Tick`], but remove fewer expired keys, so that the writes behind the entry wait less.
+    ShortTick {
+        /// The most keys to remove. All members must remove the same keys, so the number is part of the entry.
+        keys_max: u16,
+    },
+    /// Take the sequence number of a write that is in doubt, so that no attempt of that write is executed later. If the
+    /// write was executed already, the outcome is that of a retry.
+    Cancel {
+        /// The requesting client.
+        owner: SessionOwner,
+        /// The request id of the write.
+        id: RequestId,
+    },
 }
 
 impl Request {
-    /// Returns the session owner and the request id of a write or a transaction, or `None` for any other request.
+    /// Returns the session owner and the request id of a write, a transaction or a cancellation.
     pub fn owner_and_request_id(&self) -> Option<(SessionOwner, RequestId)> {
         match self {
             Self::Write { owner, write: Write { id, .. } }
-            | Self::Transact { owner, transact: Transact { id, .. } } => Some((*owner, *id)),
-            Self::Open { .. } | Self::Close { .. } | Self::Tick | Self::Resume { .. } => None,
+            | Self::Transact { owner, transact: Transact { id, .. } }
+            | Self::Cancel { owner, id } => Some((*owner, *id)),
+            Self::Open { .. }
+            | Self::Close { .. }
+            | Self::Tick
+            | Self::Resume { .. }
+            | Self::ShortTick { .. } => None,
         }
     }
 
@@ -262,7 +280,12 @@ impl Request {
         match self {
             Self::Write { write, .. } => Some(write.command.fingerprint()),
             Self::Transact { transact, .. } => Some(transact.transaction.fingerprint()),
-            Self::Open { .. } | Self::Close { .. } | Self::Tick | Self::Resume { .. } => None,
+            Self::Open { .. }
+            | Self::Close { .. }
+            | Self::Tick
+            | Self::Resume { .. }
+            | Self::ShortTick { .. }
+            | Self::Cancel { .. } => None,
         }
     }
 }
@@ -325,6 +348,11 @@ pub enum ApplyOutcome {
         at: Index,
         /// The transaction's result.
         result: Result<Transacted, Aborted>,
+    },
+    /// A cancellation has taken the sequence number, so no write with that number is ever executed.
+    Cancelled {
+        /// The index of the cancellation's entry.
+        at: Index,
     },
 }
 

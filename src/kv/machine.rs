@@ -145,7 +145,8 @@ impl StateMachine {
             Request::Write { owner, write } => {
                 self.execute_command(owner, write.id, (&write.command).into(), observer)
             }
-            Request::Tick | Request::Resume { .. } => Ok(ApplyOutcome::Ticked),
+            Request::Tick | Request::ShortTick { .. } | Request::Resume { .. } => Ok(ApplyOutcome::Ticked),
+            Request::Cancel { owner, id } => Ok(self.cancel(owner, id)),
             Request::Transact { owner, transact: Transact { id, transaction } } => self.execute_transaction(
                 owner,
                 id,
@@ -326,7 +327,7 @@ impl StateMachine {
             // The command is a retry if an earlier entry executed it.
             Ok((at, reply)) if at == self.applied.index => ApplyOutcome::Executed { at, reply },
             Ok((at, reply)) => ApplyOutcome::Duplicate { at, reply },
-            Err(reason) => ApplyOutcome::Refused { reason },
+            Err(not_executed) => not_executed,
         })
     }
 
@@ -356,7 +357,7 @@ impl StateMachine {
 
         Ok(match executed {
             Ok((at, result)) => ApplyOutcome::Transacted { at, result },
-            Err(reason) => ApplyOutcome::Refused { reason },
+            Err(not_executed) => not_executed,
         })
     }
 
@@ -368,7 +369,7 @@ impl StateMachine {
     ///   request.
     ///
     /// Returns the index of the entry that executed the request, and the result. The outer error is a failure to read a
-    /// table, and the inner error is the session's refusal.
+    /// table, and the inner error is the outcome of a request that is refused or cancelled.
     fn execute_once<R: Copy + Into<CachedReply>>(
         &mut self,
         owner: SessionOwner,
@@ -376,22 +377,27 @@ impl StateMachine {
         fingerprint: WriteFingerprint,
         recall: impl FnOnce(CachedReply) -> Option<R>,
         run: impl FnOnce(&mut PairStore, &Limits) -> ReadResult<R>,
-    ) -> ReadResult<Result<(Index, R), SessionError>> {
+    ) -> ReadResult<Result<(Index, R), ApplyOutcome>> {
+        const NUMBER_TAKEN: ApplyOutcome = ApplyOutcome::Refused { reason: SessionError::NumberTaken };
+
         let (executed, slot) = match self.sessions.begin_request(owner, id, self.log_time, &self.limits) {
             Ok(found) => found,
-            Err(reason) => return Ok(Err(reason)),
+            Err(reason) => return Ok(Err(ApplyOutcome::Refused { reason })),
         };
 
         if let Some(executed) = executed {
             // If another request has used this sequence number, its reply must not go to this client.
             if executed.has_different_fingerprint(fingerprint) {
-                return Ok(Err(SessionError::NumberTaken));
+                return Ok(Err(NUMBER_TAKEN));
+            }
+            if executed.reply == CachedReply::CANCELLED {
+                return Ok(Err(ApplyOutcome::Cancelled { at: executed.at }));
             }
 
             sometimes!("a duplicate write was answered from its session");
             return Ok(match recall(executed.reply) {
                 Some(result) => Ok((executed.at, result)),
-                None => Err(SessionError::NumberTaken),
+                None => Err(NUMBER_TAKEN),
             });
         }
 

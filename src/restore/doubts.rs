@@ -334,7 +334,12 @@ impl<'a> Footprint<'a> {
     fn of(request: &'a Request, index: Index) -> Self {
         let mut footprint = Self::default();
         match request {
-            Request::Open { .. } | Request::Close { .. } | Request::Tick | Request::Resume { .. } => {}
+            Request::Open { .. }
+            | Request::Close { .. }
+            | Request::Tick
+            | Request::ShortTick { .. }
+            | Request::Cancel { .. }
+            | Request::Resume { .. } => {}
             Request::Write { write, .. } => match &write.command {
                 Command::Put { key, .. } | Command::Delete { key } => footprint.written.push(key.clone()),
                 Command::Append { key, .. } | Command::CompareAndPut { key, .. } => footprint.update(key),

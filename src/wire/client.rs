@@ -120,6 +120,7 @@ impl Request {
             RequestBody::Transact(Transact { transaction, .. }) => transaction.memory_bytes(),
             RequestBody::Open
             | RequestBody::Close { .. }
+            | RequestBody::Cancel(_)
             | RequestBody::Status
             | RequestBody::Digest
             | RequestBody::Metrics
@@ -220,6 +221,8 @@ pub enum RequestBody {
     },
     /// Compacts the data directory. Sent only by a guest of a [shared map](super::sharing) that has write access.
     Compact,
+    /// Cancels the write with this id. If that write was executed, the response is the write's.
+    Cancel(kv::RequestId),
 }
 
 impl RequestBody {
@@ -236,11 +239,12 @@ impl RequestBody {
     }
 
     /// Returns the session and the sequence number of the request's first write, or `None` if the request is not a
-    /// write, a transaction or a batch.
+    /// write, a transaction, a batch or a cancellation.
     pub(crate) fn first_write_id(&self) -> Option<kv::RequestId> {
         match self {
             Self::Write(write) => Some(write.id),
             Self::Transact(transact) => Some(transact.id),
+            Self::Cancel(id) => Some(*id),
             Self::WriteBatch(batch) => Some(batch.request_id_at(0)),
             _ => None,
         }
@@ -507,6 +511,11 @@ pub enum ResponseBody {
     ),
     /// The requested turn has not begun yet, and the client should ask again.
     Queued,
+    /// The write has not been executed and never will be, because its client has [cancelled](RequestBody::Cancel) it.
+    Cancelled {
+        /// The index of the cancellation's entry.
+        index: Index,
+    },
 }
 
 impl ResponseBody {
@@ -518,6 +527,7 @@ impl ResponseBody {
             | Self::Page { index, .. }
             | Self::Len { index, .. }
             | Self::Transacted { index, .. }
+            | Self::Cancelled { index }
             | Self::Snapshot { index, .. }
             | Self::Selected { index, .. } => Some(*index),
             Self::WrittenBatch(batch) => batch.iter().map(|(index, _)| *index).max(),
@@ -656,6 +666,7 @@ pub fn response_for_outcome(outcome: ApplyOutcome) -> Result<ResponseBody, Refus
             Ok(ResponseBody::Written { index: at, reply })
         }
         ApplyOutcome::Transacted { at, result } => Ok(ResponseBody::Transacted { index: at, result }),
+        ApplyOutcome::Cancelled { at } => Ok(ResponseBody::Cancelled { index: at }),
         // A session's own client never sends a sequence number that is refused. So each of these reasons means that the
         // session is not, or is no longer, this client's.
         ApplyOutcome::Refused {

@@ -502,6 +502,8 @@ fn client_hellos_and_welcomes_have_their_golden_bytes() {
 fn client_requests_have_their_golden_bytes() {
     check_request(RequestBody::Open, "0500");
     check_request(RequestBody::Close { session: SessionId(7) }, "050107");
+    let cancelled = crate::kv::RequestId { session: SessionId(7), sequence: 2, acked_below: 1 };
+    check_request(RequestBody::Cancel(cancelled), "0518070201");
     let command = Command::Put { key: Bytes::from_static(b"k"), value: Bytes::from_static(b"v") };
     let write = RequestBody::Write(Write {
         id: RequestId { session: SessionId(7), sequence: 2, acked_below: 1 },
@@ -550,6 +552,7 @@ fn client_responses_have_their_golden_bytes() {
     let index = Index(9);
     check_response(Ok(ResponseBody::Opened { session: SessionId(7) }), "05000007");
     check_response(Ok(ResponseBody::Closed), "050001");
+    check_response(Ok(ResponseBody::Cancelled { index: Index(9) }), "05001809");
     check_response(Ok(ResponseBody::Written { index, reply: Reply::Put { version: 9 } }), "050002090009");
     let found = Some(Versioned { value: Bytes::from_static(b"v"), version: 8 });
     check_response(Ok(ResponseBody::Got { index, found }), "0500030901017608");

@@ -3,15 +3,14 @@
 //!
 //! Suppose that a write's first attempt times out, and its retry is refused because the map has reached its quota. The
 //! client cannot report that refusal yet, because the first attempt may have been executed, or may be executed later.
-//! So the client lets the log decide. It sends a *cancellation*: a transaction with the write's sequence number, whose
-//! only condition is never met (see `kv/cancellation.rs`). The map executes each sequence number once, so whichever of
-//! the two comes first rules out the other.
+//! So the client lets the log decide. It sends a *cancellation* with the write's sequence number (see
+//! `kv/cancellation.rs`). The map executes each sequence number once, so whichever of the two comes first rules out the other.
 //!
-//! | response to the cancellation | meaning                                    | next step                              |
-//! |------------------------------|--------------------------------------------|----------------------------------------|
-//! | its condition is unmet       | the write will never be executed           | the call ends with the write's refusal |
-//! | its sequence number is taken | the write was executed                     | the write is resent, to get its result |
-//! | refused as the write was     | none: the disk is too full even for that   | the two are resent alternately         |
+//! | response to either       | meaning                                  | next step                              |
+//! |--------------------------|------------------------------------------|----------------------------------------|
+//! | `Cancelled`              | the write will never be executed         | the call ends with the write's refusal |
+//! | the write's result       | the write was executed                   | the call ends with that result         |
+//! | refused as the write was | none: the disk is too full even for that | the two are resent alternately         |
 //!
 //! `responses.rs` reports refusals to this file, which schedules the next attempt of the *call*, the application's
 //! operation. [`state`] remembers whether that attempt is the write or its cancellation.
@@ -35,20 +34,7 @@ mod state;
 pub(super) use self::state::{AttemptKind, Cancellation};
 use super::calls::{CallKind, CallState, ClientCall, WritePayload};
 use super::{BUSY_BACKOFF_MAX, CallId, CallOutcome, ClientMachine};
-use crate::kv::{Transacted, Transaction};
 use crate::wire::client::{Refusal, RequestBody, ResponseBody};
-
-impl WritePayload {
-    /// Returns the cancellation for this write, or `None` for a transaction that writes nothing and so needs none.
-    pub(super) fn cancelling_transaction(&self) -> Option<Transaction> {
-        match self {
-            Self::Command(command) => Some(Transaction::cancellation_of(command.key())),
-            Self::Transaction(transaction) => {
-                transaction.first_written_key().map(Transaction::cancellation_of)
-            }
-        }
-    }
-}
 
 impl ClientMachine {
     /// Handles a lasting refusal, such as for the quota, of the call `id`, which is a write in doubt. `refused` tells
@@ -70,8 +56,8 @@ impl ClientMachine {
         let Some(call) = self.calls.get_mut(id) else { return };
 
         // A transaction that writes nothing has no effect even if an earlier attempt is executed.
-        if let CallKind::Write { payload, .. } = &call.kind
-            && payload.cancelling_transaction().is_none()
+        if let CallKind::Write { payload: WritePayload::Transaction(transaction), .. } = &call.kind
+            && transaction.parts().1.is_empty()
         {
             return self.finish_call(id, CallOutcome::NotDone(refusal));
         }
@@ -79,31 +65,6 @@ impl ClientMachine {
         // `sometimes!` only records, for the simulator's coverage check, that this line was reached.
         sometimes!("a cancellation was sent for a write in doubt");
         call.cancellation = Some(Box::new(Cancellation::new(refusal)));
-        self.calls.set_state(id, CallState::Ready);
-    }
-
-    /// Returns whether a report that the client's session is gone may have another cause, for the call `id`.
-    ///
-    /// A server sends the same report if a different request has taken the sequence number. So a refused cancellation
-    /// may mean that the write was executed, and a refused write that a cancellation was. Only if both are refused in
-    /// turn is the session really gone.
-    pub(super) fn may_other_attempt_hold_number(&self, id: CallId, refused: AttemptKind) -> bool {
-        let Some(call) = self.calls.get(id) else { return false };
-        let Some(cancellation) = &call.cancellation else { return false };
-
-        match refused {
-            AttemptKind::Cancellation => true,
-            AttemptKind::Original => cancellation.may_hold_number(),
-        }
-    }
-
-    /// Sends the write if its cancellation was `refused`, and the reverse. If the other attempt holds the sequence
-    /// number, the server repeats its cached reply.
-    pub(super) fn retry_with_other_attempt(&mut self, id: CallId, refused: AttemptKind) {
-        let Some(call) = self.calls.get_mut(id) else { return };
-        let Some(cancellation) = &mut call.cancellation else { return };
-
-        cancellation.on_number_refused(refused);
         self.calls.set_state(id, CallState::Ready);
     }
 }
@@ -114,8 +75,7 @@ impl ClientCall {
         self.attempts.push(request);
 
         if let Some(cancellation) = &mut self.cancellation
-            && let RequestBody::Transact(transact) = body
-            && transact.transaction.cancels_in_doubt_write()
+            && let RequestBody::Cancel(_) = body
         {
             cancellation.on_sent(request);
         }
@@ -151,22 +111,10 @@ impl ClientCall {
         }
     }
 
-    /// Returns the write's refusal as the call's outcome, if `answer` shows that a cancellation was executed. An
-    /// executed cancellation always reports that its only condition, number 0, was unmet.
-    ///
-    /// The check ignores which attempt `answer` responds to, for two reasons:
-    ///
-    /// - An attempt of the write may get the cancellation's reply. A server that has loaded its cached replies from a
-    ///   snapshot cannot tell two transactions with the same sequence number apart.
-    /// - The reply may be the write's own, if the write is a transaction whose first condition was unmet. The write
-    ///   then had no effect either, so reporting a refusal is still correct.
+    /// Returns the write's refusal as the call's outcome, if `answer` shows that a cancellation was executed.
     pub(super) fn outcome_if_write_cancelled(&self, answer: &ResponseBody) -> Option<CallOutcome> {
         let cancellation = self.cancellation.as_ref()?;
-        let is_unmet = matches!(
-            answer,
-            ResponseBody::Transacted { result: Ok(Transacted::Unmet { condition: 0, .. }), .. }
-        );
-        if cancellation.has_requests() && is_unmet { Some(cancellation.outcome()) } else { None }
+        matches!(answer, ResponseBody::Cancelled { .. }).then(|| cancellation.outcome())
     }
 
     /// Returns the write's refusal as the call's outcome, if every attempt of the write itself has been refused and the

@@ -101,7 +101,7 @@ impl ClientMachine {
 
         match body {
             Ok(answer) => {
-                // The client may have sent a *cancellation*: a no-op transaction that takes the number of a refused
+                // The client may have sent a *cancellation*: a request that takes the number of a refused
                 // write, so that no earlier attempt can be executed. If this response shows that the cancellation has
                 // succeeded, the outcome is the write's original refusal.
                 let outcome = call.outcome_if_write_cancelled(&answer).unwrap_or(CallOutcome::Done(answer));

@@ -25,9 +25,9 @@
 //! 1. The first attempt of a put times out. The put is now in doubt.
 //! 2. The leader refuses the second attempt, because the map is at its quota. The client cannot report that refusal
 //!    yet, because the first attempt may still take effect.
-//! 3. The client sends a *cancellation*: a transaction that changes nothing, with the put's sequence number.
+//! 3. The client sends a *cancellation* with the put's sequence number.
 //! 4. If the cluster executes the cancellation, it can never execute the put, and the client reports the refusal. If
-//!    the number is already taken, the client resends the put to get its result.
+//!    the put came first, the cancellation is answered with the put's result.
 //!
 //! `cancellations.rs` has the helpers for these steps.
 //!
@@ -218,13 +218,6 @@ impl ClientMachine {
         }
 
         call.set_fallback(CallOutcome::NotDone(refusal.clone()));
-
-        // A server also sends this refusal if a different request has taken the sequence number. If the write is being
-        // cancelled, that request may be the write or its cancellation. So send the other of the two, to get its cached
-        // reply.
-        if refusal == Refusal::SessionExpired && self.may_other_attempt_hold_number(id, refused) {
-            return self.retry_with_other_attempt(id, refused);
-        }
 
         self.retry_or_finish(server, id, refused, refusal);
     }

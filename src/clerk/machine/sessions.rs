@@ -147,7 +147,7 @@ impl ClientMachine {
 
     // ---- Numbering writes ----
 
-    /// Returns the request for a write's next attempt: the write itself, or the transaction that cancels it (see
+    /// Returns the request for a write's next attempt: the write itself, or its cancellation (see
     /// `cancellations.rs`).
     ///
     /// Returns `None` if the call is not a write, or if it is now blocked until a sequence number is free.
@@ -169,8 +169,8 @@ impl ClientMachine {
         // Acknowledge the writes that have ended since the number was assigned.
         let id = RequestId { acked_below: self.numbers.acked_below(assigned), ..assigned };
 
-        if is_cancellation_due && let Some(transaction) = payload.cancelling_transaction() {
-            return Some(RequestBody::Transact(Transact { id, transaction }));
+        if is_cancellation_due {
+            return Some(RequestBody::Cancel(id));
         }
 
         Some(match payload.clone() {

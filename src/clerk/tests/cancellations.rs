@@ -2,13 +2,10 @@
 
 use super::*;
 use crate::clerk::machine::ServerClusterInfo;
-use crate::kv::Transacted;
 
 const QUOTA: Refusal = Refusal::AtQuota { used: 2, quota: 1, set_by: QuotaSource::Setting };
 
-fn unmet_response() -> ResponseBody {
-    ResponseBody::Transacted { index: Index(10), result: Ok(Transacted::Unmet { condition: 0, current: 9 }) }
-}
+const CANCELLED: ResponseBody = ResponseBody::Cancelled { index: Index(10) };
 
 /// The first attempt of a write was lost with the connection to A, and B has refused the second one. Returns the cancellation.
 fn client_that_sent_a_cancellation(refusal: &Refusal) -> (ClientMachine, CallId, Request) {
@@ -21,11 +18,7 @@ fn client_that_sent_a_cancellation(refusal: &Refusal) -> (ClientMachine, CallId,
     let second = take_only_request(&mut machine, B);
     respond(&mut machine, 13, B, second.id, Err(refusal.clone()));
     let cancellation = take_only_request(&mut machine, B);
-    let RequestBody::Transact(transact) = &cancellation.body else { panic!("{cancellation:?}") };
-    assert!(
-        transact.transaction.cancels_in_doubt_write()
-            && transact.id.sequence == session_sequence_and_ack(&second).1
-    );
+    assert_eq!(Some(&cancellation.body), second.body.first_write_id().map(RequestBody::Cancel).as_ref());
     (machine, call, cancellation)
 }
 
@@ -36,7 +29,7 @@ fn an_executed_cancellation_makes_the_refusal_of_a_write_in_doubt_definite_and_f
         [QUOTA, Refusal::NoSpace, denied, Refusal::NotAllowed, Refusal::TooLarge { what: "".into() }]
     {
         let (mut machine, call, cancellation) = client_that_sent_a_cancellation(&refusal);
-        respond(&mut machine, 14, B, cancellation.id, Ok(unmet_response()));
+        respond(&mut machine, 14, B, cancellation.id, Ok(CANCELLED));
         assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(refusal));
         machine.start_write(ms(15), ms(5_000), put_command("y"));
         assert_eq!(session_sequence_and_ack(&take_only_request(&mut machine, B)), (7, 3, 3));
@@ -58,29 +51,24 @@ fn a_refused_transaction_in_doubt_is_cancelled_unless_it_writes_nothing() {
     };
     let (mut machine, _) = refused_in_doubt(Transaction::new().add("k", 1));
     let next = take_only_request(&mut machine, B).body;
-    assert!(matches!(next, RequestBody::Transact(next) if next.transaction.cancels_in_doubt_write()));
+    assert!(matches!(next, RequestBody::Cancel(_)));
 
     let (mut machine, call) = refused_in_doubt(Transaction::new());
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(QUOTA));
 }
 
 #[test]
-fn if_a_cancellation_finds_its_write_already_executed_the_client_fetches_the_reply_and_keeps_the_session() {
+fn if_a_cancellation_finds_its_write_already_executed_the_call_ends_with_its_reply() {
     let (mut machine, call, cancellation) = client_that_sent_a_cancellation(&QUOTA);
-    respond(&mut machine, 14, B, cancellation.id, Err(Refusal::SessionExpired));
-    let again = take_only_request(&mut machine, B);
-    assert_eq!(session_sequence_and_ack(&again), (7, 2, 2));
-    respond_written(&mut machine, 15, B, again.id);
+    respond_written(&mut machine, 15, B, cancellation.id);
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Done(put_response()));
     assert_eq!(machine.session(), Some(SessionId(7)));
 }
 
 #[test]
-fn a_write_in_doubt_fails_as_expired_if_its_cancellation_and_its_retry_both_find_no_session() {
+fn a_write_in_doubt_fails_as_expired_if_its_cancellation_finds_no_session() {
     let (mut machine, call, cancellation) = client_that_sent_a_cancellation(&QUOTA);
     respond(&mut machine, 14, B, cancellation.id, Err(Refusal::SessionExpired));
-    let again = take_only_request(&mut machine, B);
-    respond(&mut machine, 15, B, again.id, Err(Refusal::SessionExpired));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Expired);
 }
 
@@ -109,11 +97,9 @@ fn client_that_resumed_after_a_lost_cancellation() -> (ClientMachine, CallId, Re
 }
 
 #[test]
-fn a_cancellation_whose_response_is_lost_is_resent_when_the_write_in_doubt_is_resumed() {
+fn a_write_that_is_resumed_after_the_lost_response_to_its_cancellation_ends_with_its_refusal() {
     let (mut machine, call, again) = client_that_resumed_after_a_lost_cancellation();
-    respond(&mut machine, 5_003, B, again.id, Err(Refusal::SessionExpired));
-    let cancellation = take_only_request(&mut machine, B);
-    respond(&mut machine, 5_004, B, cancellation.id, Ok(unmet_response()));
+    respond(&mut machine, 5_003, B, again.id, Ok(CANCELLED));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(QUOTA));
 }
 

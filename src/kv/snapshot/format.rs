@@ -28,7 +28,7 @@
 //!
 //! Pairs and TTLs are sorted by key, sessions by id, replies by sequence. Checksums are left to the enclosing file.
 //!
-//! A map switches to version 2 at its first transaction, because only transactions set TTLs and leave the replies that
+//! A map switches to version 2 at its first transaction or cancellation, because only those set TTLs and leave the replies that
 //! version 1 cannot hold.
 //!
 //! Backups, digests and transfers of a whole content always use the first of the three forms, even if the pairs are in

@@ -249,6 +249,8 @@ impl StateMachine {
             | Request::Open { .. }
             | Request::Close { .. }
             | Request::Tick
+            | Request::ShortTick { .. }
+            | Request::Cancel { .. }
             | Request::Resume { .. } => {}
         }
 

@@ -69,14 +69,16 @@ pub(in crate::kv) const KEYS_EXPIRED_PER_WRITE_MAX: usize = 1;
 pub(in crate::kv) const KEYS_EXPIRED_PER_TICK_MAX: usize = 1_024;
 
 /// Returns the maximum number of expired keys that the entry of `request` removes. This exceeds the number of TTLs that
-/// the entry can set, so expiry keeps up with any load. A [short tick](crate::kv::short_tick) relies on the number for
-/// a transaction.
+/// the entry can set, so expiry keeps up with any load.
 pub(in crate::kv) fn max_keys_expired_by(request: &Request) -> usize {
     match request {
         Request::Tick => KEYS_EXPIRED_PER_TICK_MAX,
+        Request::ShortTick { keys_max } => KEYS_EXPIRED_PER_TICK_MAX.min((*keys_max).into()),
         Request::Resume { .. } => 0,
         Request::Transact { transact, .. } => KEYS_EXPIRED_PER_WRITE_MAX + transact.transaction.steps.len(),
-        Request::Open { .. } | Request::Close { .. } | Request::Write { .. } => KEYS_EXPIRED_PER_WRITE_MAX,
+        Request::Open { .. } | Request::Close { .. } | Request::Write { .. } | Request::Cancel { .. } => {
+            KEYS_EXPIRED_PER_WRITE_MAX
+        }
     }
 }
 

@@ -38,6 +38,9 @@ fn proposals_match_their_golden_bytes() {
     assert_golden_bytes(proposal(Request::Tick), "fbe803 03");
     let leased = vec![crate::kv::SelectedKey("lock".into())];
     assert_golden_bytes(proposal(Request::Resume { leased }), "fbe803 05 01 04 6c6f636b");
+    assert_golden_bytes(proposal(Request::ShortTick { keys_max: 256 }), "fbe803 06 fb0001");
+    let id = RequestId { session, sequence: 7, acked_below: 5 };
+    assert_golden_bytes(proposal(Request::Cancel { owner, id }), &format!("fbe803 07 {OWNER} fb2c01 07 05"));
     // Owner, session 300, sequence 7, acknowledged below 5, the command's number, its fields.
     let execute = format!("fbe803 02 {OWNER} fb2c01 07 05");
     assert_golden_bytes(write_proposal(put("key", "v1")), &format!("{execute} 00 03 6b6579 02 7631"));

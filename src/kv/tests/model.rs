@@ -21,7 +21,8 @@ pub(super) fn random_request(rng: &mut SplitMix64, model: &Model) -> Request {
         0..5 => Request::Open { owner },
         5..7 => Request::Close { owner, session },
         7..9 => Request::Tick,
-        _ => {
+        9 => Request::ShortTick { keys_max: rng.below(4) as u16 },
+        kind => {
             let acked = model.sessions.get(&session.0).map_or(1, |found| found.acked_below);
             let sequence = (acked + rng.below(8)).saturating_sub(1);
             let acked_below = match rng.below(4) {
@@ -29,6 +30,9 @@ pub(super) fn random_request(rng: &mut SplitMix64, model: &Model) -> Request {
                 1 => rng.below(acked + 3),
                 _ => acked,
             };
+            if kind < 16 {
+                return Request::Cancel { owner, id: RequestId { session, sequence, acked_below } };
+            }
             if rng.below(4) == 0 {
                 let transaction = random_transaction(rng, model);
                 return Request::Transact {

@@ -33,12 +33,14 @@ pub(super) struct ModelReply {
 enum ModelWrite {
     Command(Command),
     Transaction(Transaction),
+    Cancellation,
 }
 
 #[derive(Clone, Copy)]
 enum ModelResult {
     Reply(Reply),
     Transacted(Result<Transacted, Aborted>),
+    Cancelled,
 }
 
 type ModelPairs = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
@@ -61,9 +63,12 @@ impl Model {
         self.sessions.retain(|_, session| now < session.last_used.saturating_add(ttl));
         let most = match &proposal.request {
             Request::Tick => 1_024,
+            Request::ShortTick { keys_max } => usize::from(*keys_max).min(1_024),
             Request::Resume { .. } => 0,
             Request::Transact { transact, .. } => 1 + transact.transaction.parts().1.len(),
-            Request::Open { .. } | Request::Close { .. } | Request::Write { .. } => 1,
+            Request::Open { .. } | Request::Close { .. } | Request::Write { .. } | Request::Cancel { .. } => {
+                1
+            }
         };
         let over = self.expiries.iter().filter(|(_, end)| **end <= now);
         let mut over: Vec<_> = over.map(|(key, end)| (*end, key.clone())).collect();
@@ -73,7 +78,14 @@ impl Model {
             self.expiries.remove(&key);
         }
         match &proposal.request {
-            Request::Tick | Request::Resume { .. } => ApplyOutcome::Ticked,
+            Request::Tick | Request::ShortTick { .. } | Request::Resume { .. } => ApplyOutcome::Ticked,
+            Request::Cancel { owner, id } => self.execute(
+                limits,
+                *owner,
+                id.session.0,
+                (id.sequence, id.acked_below),
+                ModelWrite::Cancellation,
+            ),
             Request::Open { .. } if self.sessions.len() as u32 == limits.sessions => ApplyOutcome::TableFull,
             Request::Open { owner } => {
                 let session =
@@ -134,6 +146,11 @@ impl Model {
         if let Some(kept) = found.replies.get(&sequence) {
             let another = kept.requested.as_ref().is_some_and(|kept| *kept != requested);
             return match (kept.cached_result, requested) {
+                (ModelResult::Cancelled, _) => ApplyOutcome::Cancelled { at: Index(kept.at) },
+                (ModelResult::Reply(reply), ModelWrite::Cancellation) => duplicate(kept.at, reply),
+                (ModelResult::Transacted(result), ModelWrite::Cancellation) => {
+                    ApplyOutcome::Transacted { at: Index(kept.at), result }
+                }
                 _ if another => refused(SessionError::NumberTaken),
                 (ModelResult::Reply(reply), ModelWrite::Command(_)) => duplicate(kept.at, reply),
                 (ModelResult::Transacted(result), ModelWrite::Transaction(_)) => {
@@ -144,6 +161,9 @@ impl Model {
             };
         }
         let (cached_result, outcome) = match &requested {
+            ModelWrite::Cancellation => {
+                (ModelResult::Cancelled, ApplyOutcome::Cancelled { at: Index(self.index) })
+            }
             ModelWrite::Command(command) => {
                 let reply = Self::apply_command(&mut self.pairs, limits, self.index, command);
                 if matches!(reply, Reply::Put { .. } | Reply::Delete { .. } | Reply::Swapped { .. }) {

@@ -166,7 +166,9 @@ fn every_transaction_result_round_trips_through_the_session_cache() {
         assert_eq!((kept.to_transaction_result(), kept.to_reply()), (Some(result), None));
     }
     assert!(!CachedReply { kind: 11, first: 0, second: 0 }.is_valid_in_format(2));
-    assert!(!CachedReply { kind: 12, first: 0, second: 0 }.is_valid_in_format(2));
+    let cancelled = CachedReply { kind: 12, first: 0, second: 0 };
+    assert!(cancelled.is_valid_in_format(2) && !cancelled.is_valid_in_format(1));
+    assert!(!CachedReply { kind: 13, ..cancelled }.is_valid_in_format(2));
 }
 
 #[test]
@@ -368,13 +370,15 @@ fn each_form_of_taking_a_free_permit_counts_its_own_contenders() {
     use crate::kv::{InternalSpace, contender_value};
 
     let (of_user, internal) = (Bytes::from("jobs/"), InternalSpace::Locks.key(b"jobs/"));
-    let join = |queue: &Bytes, permits| Transaction::new().push_for(queue, contender_value(permits, b""), Duration::MAX);
+    let join = |queue: &Bytes, permits| {
+        Transaction::new().push_for(queue, contender_value(permits, b""), Duration::MAX)
+    };
     let check = |ahead: &[(&Bytes, u32)], in_the_way: [Option<u64>; 3]| {
         let forms = [(&internal, &internal), (&of_user, &internal), (&of_user, &of_user)];
         for ((counted, pushed_to), expected) in forms.into_iter().zip(in_the_way) {
             let mut log = Log::new(Limits::default());
             for (queue, permits) in ahead {
-                log.transact(join(queue, *permits)).unwrap();
+                let _joined = log.transact(join(queue, *permits)).unwrap();
             }
             let keys = Keys::prefix([&counted[..], b"0000"].concat());
             let take = join(pushed_to, 2).when(Condition::Count { keys, pairs: 0..=1, since: u64::MAX });
@@ -391,4 +395,26 @@ fn each_form_of_taking_a_free_permit_counts_its_own_contenders() {
     check(&[(&internal, 2), (&internal, 2)], [Some(2); 3]);
     check(&[(&of_user, 2)], [None, Some(1), None]);
     check(&[(&of_user, 2), (&internal, 2)], [None, Some(2), Some(2)]);
+}
+
+#[test]
+fn the_stored_short_ticks_and_cancellations_of_earlier_releases_keep_their_effects() {
+    let mut log = Log::new(Limits::default());
+    let put = |all: Transaction, key| all.put_for(key, "", Duration::from_millis(5));
+    let _stored =
+        log.transact(["a", "b", "c", "d", "e", "f"].into_iter().fold(Transaction::new(), put)).unwrap();
+    let session = log.open_session(0, ALICE);
+
+    // At the log time 7, a transaction of two steps, whose owner and id are all zeros.
+    let stored = [&[7, 4][..], &[0; 16 + 3], &[0, 2, 2, 0, 2, 0]].concat();
+    let short_tick = Proposal::decode(&stored, log.map.limits()).unwrap();
+    assert!(!short_tick.request.is_client_write());
+    log.apply(short_tick.at.0, short_tick.request);
+    assert_eq!(log.map.len(), 3);
+
+    let cancellation = transact(session, (1, 1), Transaction::new().when(Condition::at("k", u64::MAX)));
+    assert!(cancellation.is_client_write());
+    log.apply(7, cancellation);
+    let late = log.apply(7, transact(session, (1, 1), Transaction::new().put("k", "late")));
+    assert_eq!((late, log.value("k")), (refused(SessionError::NumberTaken), None));
 }

@@ -199,8 +199,6 @@ impl WriteBounds {
             ChangeOutlook::Held if !operation.may_amplify_writes() => Ok(false),
             ChangeOutlook::Held if self.reservations.has_amplifying_write() => Err(Refusal::Busy),
             ChangeOutlook::Held => Ok(true),
-            // A client must still be able to settle a write that is in doubt.
-            ChangeOutlook::Refused if operation.cancels_in_doubt_write() => Ok(false),
             ChangeOutlook::Refused => Err(Refusal::NoSpace),
         }
     }

@@ -27,11 +27,11 @@ const IDLE_AFTER: Duration = Duration::from_millis(200);
 /// While clients write, one more key is due for removal each time that this much time has passed.
 const TIME_PER_KEY: Duration = Duration::from_micros(40);
 /// The most keys that a short tick removes.
-const SHORT_TICK_KEYS_MAX: usize = 256;
+const SHORT_TICK_KEYS_MAX: u16 = 256;
 /// The fewest keys that are worth an entry in a round of writes.
-const KEYS_WITH_WRITES_MIN: usize = 16;
+const KEYS_WITH_WRITES_MIN: u16 = 16;
 /// The fewest keys that are worth a round of their own, while clients write.
-const KEYS_WITHOUT_WRITES_MIN: usize = 128;
+const KEYS_WITHOUT_WRITES_MIN: u16 = 128;
 /// The most ticks that a leader in a hurry proposes at a time.
 const HURRIED_TICKS_MAX: usize = 16;
 
@@ -81,9 +81,9 @@ impl RemovalPace {
     }
 
     /// Returns how many keys a short tick should remove now, or `None` if the leader is idle.
-    fn keys_due(&self, now: Duration) -> Option<usize> {
+    fn keys_due(&self, now: Duration) -> Option<u16> {
         let keys = now.saturating_sub(self.proposed_at).as_micros() / TIME_PER_KEY.as_micros();
-        (now < self.idle_from).then_some(keys.min(SHORT_TICK_KEYS_MAX as u128) as usize)
+        (now < self.idle_from).then_some(keys.min(SHORT_TICK_KEYS_MAX.into()) as u16)
     }
 
     /// Returns whether the next entry must wait for the latest removal. `has_left_keys` says that the map still has expired keys.
@@ -93,9 +93,8 @@ impl RemovalPace {
 
     /// Returns how many keys a short tick should remove now. Returns `None` unless earlier entries have left expired keys
     /// behind, and clients are writing.
-    fn short_tick_keys(&self, now: Duration, map: &StateMachine) -> Option<usize> {
-        let is_wanted = map.has_expired_keys() && Request::short_tick_fits(SHORT_TICK_KEYS_MAX, map.limits());
-        if is_wanted { self.keys_due(now) } else { None }
+    fn short_tick_keys(&self, now: Duration, map: &StateMachine) -> Option<u16> {
+        if map.has_expired_keys() { self.keys_due(now) } else { None }
     }
 }
 
@@ -122,7 +121,7 @@ impl Replica {
         let request = match self.removals.short_tick_keys(now, &self.map) {
             // The rounds of writes are doing the work.
             Some(..KEYS_WITHOUT_WRITES_MIN) => return,
-            Some(keys) => Request::short_tick(keys),
+            Some(keys_max) => Request::ShortTick { keys_max },
             None => Request::Tick,
         };
         let removes_keys = self.expiry.is_key_expiry_due(&self.map);
@@ -160,7 +159,7 @@ impl Replica {
 
     /// Adds a short tick to the round of writes that has just been proposed, if enough keys are due.
     pub(super) fn add_removal_to_round(&mut self, now: Duration) {
-        let Some(keys @ KEYS_WITH_WRITES_MIN..) = self.removals.short_tick_keys(now, &self.map) else {
+        let Some(keys_max @ KEYS_WITH_WRITES_MIN..) = self.removals.short_tick_keys(now, &self.map) else {
             return;
         };
         if !self.may_expire_keys() {
@@ -172,7 +171,7 @@ impl Replica {
         }
 
         // If the entry is refused, a later round or tick removes the keys.
-        if let Ok(position) = self.append_at_current_time(now, Request::short_tick(keys)) {
+        if let Ok(position) = self.append_at_current_time(now, Request::ShortTick { keys_max }) {
             sometimes!("a short tick joined a round of writes");
             self.removals.on_proposed(now, position.index);
         }

@@ -58,6 +58,7 @@ impl Replica {
         match body {
             RequestBody::Open
             | RequestBody::Close { .. }
+            | RequestBody::Cancel(_)
             | RequestBody::Write(_)
             | RequestBody::WriteBatch(_)
             | RequestBody::Transact(_)
@@ -112,6 +113,12 @@ impl Replica {
             Close { session } => self.queue_writes(
                 origin,
                 QueuedWrites::Session(kv::Request::Close { owner, session }),
+                bytes,
+                effects,
+            ),
+            Cancel(id) => self.queue_writes(
+                origin,
+                QueuedWrites::Session(kv::Request::Cancel { owner, id }),
                 bytes,
                 effects,
             ),

@@ -279,6 +279,8 @@ fn keys_being_measured(cold_reads: &ColdReads) -> KeySet {
             kv::Request::Open { .. }
             | kv::Request::Close { .. }
             | kv::Request::Tick
+            | kv::Request::ShortTick { .. }
+            | kv::Request::Cancel { .. }
             | kv::Request::Resume { .. } => {}
         }
     }

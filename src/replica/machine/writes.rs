@@ -88,7 +88,11 @@ impl Replica {
     ) {
         if let QueuedWrites::Session(request) = &queued.writes {
             let proposal = Proposal { at, request: request.clone() };
-            if let Err(refusal) = self.propose_session_change(proposal, queued.origin, effects) {
+            let proposed = match request {
+                kv::Request::Cancel { .. } => self.propose_cancellation(proposal, queued.origin, effects),
+                _ => self.propose_session_change(proposal, queued.origin, effects),
+            };
+            if let Err(refusal) = proposed {
                 // The writes that wait for a session may store values.
                 let opens = matches!(request, kv::Request::Open { .. });
                 let refusal = self.explain_refusal(now, refusal, opens, effects);
@@ -139,6 +143,8 @@ impl Replica {
             kv::Request::Open { .. }
             | kv::Request::Close { .. }
             | kv::Request::Tick
+            | kv::Request::ShortTick { .. }
+            | kv::Request::Cancel { .. }
             | kv::Request::Resume { .. } => return,
         };
         let queued = QueuedWriteRequest { origin, writes };
@@ -216,7 +222,7 @@ impl Replica {
     ///
     /// 1. It is refused as too large.
     /// 2. It is a retry of a pending write, and shares that write's response.
-    /// 3. On a full disk, it is answered from its session's cache, or it cancels an earlier attempt.
+    /// 3. On a full disk, it is answered from its session's cache.
     /// 4. It is refused for lack of resources or by a bound, or waits for a job to measure its growth. A retry that a
     ///    bound would refuse is answered from its session's cache, if that has a reply.
     /// 5. It gets `Busy`, because the leader is unsure of the time, or the write may meet an [overdue](super::overdue) key.
@@ -256,21 +262,11 @@ impl Replica {
         }
 
         // On a full disk, clients can still learn the outcome of their earlier attempts.
-        if self.is_disk_full() {
-            let is_answered = reply_from_session_cache(&self.map, origin.requester, &write.into(), effects);
-            if is_answered {
-                sometimes!("a retry on a full disk was answered from its session");
-                return Ok(());
-            }
-            // A client that is in doubt about an earlier attempt may cancel it. The cancellation uses up the sequence
-            // number, so that the attempt cannot be applied afterwards.
-            if operation.cancels_in_doubt_write() {
-                let position = self.append_write_cancellation(write, effects)?;
-                self.pending.add_write(position, retry_id, origin);
-                return Ok(());
-            }
-        } else {
+        if !self.is_disk_full() {
             self.cancellations_on_full_disk = 0;
+        } else if reply_from_session_cache(&self.map, origin.requester, &write.into(), effects) {
+            sometimes!("a retry on a full disk was answered from its session");
+            return Ok(());
         }
 
         // A private map puts off snapshots and merges until its first write.
@@ -305,6 +301,27 @@ impl Replica {
         self.end_turn_of_commit(origin, effects);
         self.removals.on_write(now);
         self.write_latencies.on_proposed(origin.arrived_at);
+        Ok(())
+    }
+
+    /// Proposes to cancel a write that is in doubt. No bound on the map applies, and a full disk takes it too.
+    fn propose_cancellation(
+        &mut self,
+        proposal: Proposal,
+        origin: WriteOrigin,
+        effects: &mut impl ReplicaEnvironment,
+    ) -> Result<(), Refusal> {
+        if reply_from_session_cache(&self.map, origin.requester, &proposal.request, effects) {
+            return Ok(());
+        }
+
+        let position = if self.is_disk_full() {
+            self.append_cancellation_on_full_disk(proposal.request, effects)?
+        } else {
+            self.check_resources_for_write()?;
+            self.append_entry(encode_proposal(&proposal, self.map.limits())?, effects)?
+        };
+        self.pending.add_write(position, None, origin);
         Ok(())
     }
 

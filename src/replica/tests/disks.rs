@@ -37,15 +37,11 @@ fn on_a_full_disk_writes_are_refused_and_reads_are_served() {
 }
 
 fn cancellation_request(session: SessionId, sequence: u64) -> RequestBody {
-    let id = RequestId { session, sequence, acked_below: 1 };
-    RequestBody::Transact(crate::kv::Transact {
-        id,
-        transaction: crate::kv::Transaction::cancellation_of(b"k"),
-    })
+    RequestBody::Cancel(RequestId { session, sequence, acked_below: 1 })
 }
 
-fn is_unmet(response: &Result<ResponseBody, Refusal>) -> bool {
-    matches!(response, Ok(ResponseBody::Transacted { result: Ok(crate::kv::Transacted::Unmet { .. }), .. }))
+fn is_cancelled(response: &Result<ResponseBody, Refusal>) -> bool {
+    matches!(response, Ok(ResponseBody::Cancelled { .. }))
 }
 
 #[test]
@@ -57,20 +53,19 @@ fn a_leader_with_a_full_disk_answers_retries_from_the_session_and_accepts_write_
     let first = cluster.call(leader, append_request(session, 1, "a"));
     cluster.step(leader, ReplicaInput::NoSpace(true));
     let (log_time, last) = (cluster.nodes[leader].0.map().log_time(), cluster.nodes[leader].0.status().last);
-    assert_eq!(
-        cluster.call(leader, cancellation_request(session, 1)),
-        Err(Refusal::SessionExpired),
-        "the number is taken"
-    );
+    assert_eq!(cluster.call(leader, cancellation_request(session, 1)), first, "the write came first");
     assert_eq!(cluster.call(leader, append_request(session, 1, "a")), first);
     assert_eq!(cluster.nodes[leader].0.status().last, last);
 
     cluster.run_ticks(100);
     assert_eq!(cluster.call(leader, append_request(session, 2, "b")), full_refusal(leader));
-    assert!(is_unmet(&cluster.call(leader, cancellation_request(session, 2))));
+    assert!(is_cancelled(&cluster.call(leader, cancellation_request(session, 2))));
     assert_eq!(cluster.nodes[leader].0.map().log_time(), log_time);
     cluster.step(leader, ReplicaInput::NoSpace(false));
-    assert!(cluster.call(leader, append_request(session, 2, "b")).is_err(), "an attempt that comes late");
+    assert!(
+        is_cancelled(&cluster.call(leader, append_request(session, 2, "b"))),
+        "an attempt that comes late"
+    );
     assert_eq!(value_of(cluster.call(leader, RequestBody::Read(get_query()))), "a");
 }
 
@@ -92,7 +87,7 @@ fn a_full_log_accepts_a_write_cancellation_if_the_disk_has_no_space_for_a_snapsh
     );
     cluster.step(leader, ReplicaInput::SnapshotWritten(Err(no_space_error())));
     assert_eq!(cluster.call(leader, append_request(session, 100, "x")), full_refusal(leader));
-    assert!(is_unmet(&cluster.call(leader, cancellation_request(session, 100))));
+    assert!(is_cancelled(&cluster.call(leader, cancellation_request(session, 100))));
 }
 
 #[test]

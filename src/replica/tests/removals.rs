@@ -7,8 +7,8 @@ use crate::kv::Transaction;
 const TTL: Duration = Duration::from_secs(2);
 
 /// A leader that has been idle for a while, and has just removed the first 1,024 of 4,000 keys that expire together.
-fn amid_expiry(limits: Limits) -> (TestCluster, SessionId) {
-    let mut cluster = sole_voter(limits);
+fn amid_expiry() -> (TestCluster, SessionId) {
+    let mut cluster = sole_voter(Limits::default());
     let session = cluster.open_session(0);
     for first in (0..4_000).step_by(20) {
         let put = |transaction: Transaction, key: u32| transaction.put_for(key.to_string(), "", TTL);
@@ -44,7 +44,7 @@ impl TestCluster {
 
 #[test]
 fn each_round_of_writes_removes_a_few_keys_and_a_tick_among_them_removes_none() {
-    let (mut cluster, session) = amid_expiry(Limits::default());
+    let (mut cluster, session) = amid_expiry();
     for _ in 0..30 {
         // The write itself removes one key.
         assert_eq!(cluster.keys_removed_by(|cluster| cluster.write_a_moment_later(session)), 25 + 1);
@@ -55,20 +55,12 @@ fn each_round_of_writes_removes_a_few_keys_and_a_tick_among_them_removes_none() 
 
 #[test]
 fn a_tick_removes_a_quarter_as_many_keys_after_a_recent_write() {
-    let (mut cluster, session) = amid_expiry(Limits::default());
+    let (mut cluster, session) = amid_expiry();
     assert_eq!(cluster.next_removal(), 1_024);
     cluster.write_a_moment_later(session);
     assert_eq!(cluster.next_removal(), 250);
 
     cluster.step(0, ReplicaInput::Tick);
     cluster.now += Duration::from_millis(200);
-    assert_eq!(cluster.next_removal(), 1_024);
-}
-
-#[test]
-fn whole_ticks_remove_the_keys_where_a_short_tick_is_not_allowed() {
-    let short_entries = Limits { key_bytes: 16, value_bytes: 300, ..Limits::default() };
-    let (mut cluster, session) = amid_expiry(short_entries);
-    assert_eq!(cluster.keys_removed_by(|cluster| cluster.write_a_moment_later(session)), 1);
     assert_eq!(cluster.next_removal(), 1_024);
 }

@@ -61,6 +61,7 @@ impl ClientPermissions {
             // Each of these requests appends to the log, which a read-only guest must not cause.
             RequestBody::Open
             | RequestBody::Close { .. }
+            | RequestBody::Cancel(_)
             | RequestBody::Write(_)
             | RequestBody::WriteBatch(_)
             | RequestBody::Transact(_)
@@ -136,6 +137,7 @@ impl ClientPermissions {
             }
             RequestBody::Open
             | RequestBody::Close { .. }
+            | RequestBody::Cancel(_)
             | RequestBody::Status
             | RequestBody::Metrics
             | RequestBody::NodeInfo

@@ -188,6 +188,7 @@ pub(crate) fn is_response_to_read(response: &Response) -> bool {
         Ok(
             ResponseBody::Opened { .. }
             | ResponseBody::Closed
+            | ResponseBody::Cancelled { .. }
             | ResponseBody::Written { .. }
             | ResponseBody::WrittenBatch(_)
             | ResponseBody::Transacted { .. }

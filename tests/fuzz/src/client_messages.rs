@@ -17,7 +17,7 @@ pub(crate) fn request(input: &mut Input<'_>) -> Request {
 }
 
 fn ask(input: &mut Input<'_>) -> RequestBody {
-    match input.below(9) {
+    match input.below(10) {
         0 => RequestBody::Open,
         1 => RequestBody::Close { session: SessionId(input.number()) },
         2 | 3 => RequestBody::Write(Write {
@@ -32,6 +32,11 @@ fn ask(input: &mut Input<'_>) -> RequestBody {
         5 => RequestBody::Stale(query(input)),
         6 => RequestBody::Status,
         7 => RequestBody::Digest,
+        9 => RequestBody::Cancel(RequestId {
+            session: SessionId(input.number()),
+            sequence: input.number(),
+            acked_below: input.number(),
+        }),
         _ => RequestBody::Transact(Transact {
             id: RequestId {
                 session: SessionId(input.number()),
@@ -105,7 +110,8 @@ pub(crate) fn response(input: &mut Input<'_>) -> Response {
 
 fn answer(input: &mut Input<'_>) -> ResponseBody {
     let index = Index(input.number());
-    match input.below(8) {
+    match input.below(9) {
+        8 => ResponseBody::Cancelled { index },
         0 => ResponseBody::Opened { session: SessionId(index.0) },
         1 => ResponseBody::Closed,
         2 => ResponseBody::Written { index, reply: reply(input) },

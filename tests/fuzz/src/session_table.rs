@@ -86,7 +86,8 @@ fn request(input: &mut Input<'_>, model: &Model) -> Request {
     match kind {
         0..=24 => Request::Open { owner },
         25..=34 => Request::Close { owner, session },
-        35..=40 => Request::Tick,
+        35..=38 => Request::Tick,
+        39..=40 => Request::ShortTick { keys_max: input.byte().into() },
         _ => {
             let (acked, owner) =
                 model.sessions.get(&session.0).map_or((1, owner), |found| (found.acked_below, found.owner));
@@ -101,13 +102,11 @@ fn request(input: &mut Input<'_>, model: &Model) -> Request {
                 near @ 200.. => acked.saturating_add(u64::from(near % 4)),
                 _ => acked,
             };
-            Request::Write {
-                owner,
-                write: Write {
-                    id: RequestId { session, sequence, acked_below },
-                    command: command(input, model),
-                },
+            let id = RequestId { session, sequence, acked_below };
+            if kind <= 55 {
+                return Request::Cancel { owner, id };
             }
+            Request::Write { owner, write: Write { id, command: command(input, model) } }
         }
     }
 }

@@ -80,7 +80,12 @@ impl ScriptObserver {
         match proposal.request {
             Request::Write { write, .. } => Some((write.id.session, write.id.sequence)),
             Request::Transact { transact, .. } => Some((transact.id.session, transact.id.sequence)),
-            Request::Open { .. } | Request::Close { .. } | Request::Tick | Request::Resume { .. } => None,
+            Request::Cancel { id, .. } => Some((id.session, id.sequence)),
+            Request::Open { .. }
+            | Request::Close { .. }
+            | Request::Tick
+            | Request::ShortTick { .. }
+            | Request::Resume { .. } => None,
         }
     }
 

@@ -1,18 +1,7 @@
 //! What the client remembers about a write that it is trying to cancel.
 //!
-//! A [cancellation](super) is a transaction that changes nothing, and has the sequence number of a write whose outcome
-//! is unknown. The cluster executes each number once, so at most one of the two *holds* the number. The client does not
-//! know which, so it sends them alternately: whenever one is refused, the other is next.
-//!
-//! For example:
-//!
-//! | event                                           | next attempt | can a cancellation hold the number? |
-//! |-------------------------------------------------|--------------|-------------------------------------|
-//! | the write is refused for the quota              | cancellation | no, none was sent                   |
-//! | the cancellation is sent, and gets no response  | cancellation | yes                                 |
-//! | it is sent again, and finds the number taken    | write        | no                                  |
-//!
-//! The write must then hold the number, unless the client's session is gone.
+//! A full disk may refuse both the write and its [cancellation](super). Either can settle the doubt once there is space, so
+//! the client sends them alternately: whenever one is refused, the other is next.
 
 use smallvec::SmallVec;
 
@@ -37,14 +26,6 @@ impl AttemptKind {
     }
 }
 
-/// What the latest responses say about who holds the write's sequence number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum NumberHolder {
-    Unknown,
-    /// No cancellation holds the number, as far as the client can learn.
-    NotCancellation,
-}
-
 /// The state of a write that the client is trying to cancel.
 #[derive(Debug)]
 pub(in crate::clerk::machine) struct Cancellation {
@@ -54,18 +35,12 @@ pub(in crate::clerk::machine) struct Cancellation {
     requests: SmallVec<u64, 2>,
     /// What the client sends next.
     next: AttemptKind,
-    holder: NumberHolder,
 }
 
 impl Cancellation {
     /// Begins to cancel a write that has met `refusal`.
     pub(super) fn new(refusal: Refusal) -> Self {
-        Self {
-            refusal,
-            requests: SmallVec::new(),
-            next: AttemptKind::Cancellation,
-            holder: NumberHolder::Unknown,
-        }
+        Self { refusal, requests: SmallVec::new(), next: AttemptKind::Cancellation }
     }
 
     /// Returns whether the next attempt is a cancellation, instead of the write itself.
@@ -78,16 +53,6 @@ impl Cancellation {
         self.requests.contains(&request)
     }
 
-    /// Returns whether any cancellation was sent that may be executed.
-    pub(super) fn has_requests(&self) -> bool {
-        !self.requests.is_empty()
-    }
-
-    /// Returns whether a cancellation may have taken the write's sequence number.
-    pub(super) fn may_hold_number(&self) -> bool {
-        self.holder == NumberHolder::Unknown && self.has_requests()
-    }
-
     /// Returns the outcome of the call, once its write is known to have had no effect.
     pub(super) fn outcome(&self) -> CallOutcome {
         CallOutcome::NotDone(self.refusal.clone())
@@ -96,7 +61,6 @@ impl Cancellation {
     /// Records that a cancellation was sent with the id `request`.
     pub(super) fn on_sent(&mut self, request: u64) {
         self.requests.push(request);
-        self.holder = NumberHolder::Unknown;
     }
 
     /// Records that `request` will never be executed.
@@ -107,15 +71,6 @@ impl Cancellation {
     /// Records that an attempt met a refusal that will not end soon, such as for the quota or a full disk.
     pub(super) fn on_lasting_refusal(&mut self, refused: AttemptKind) {
         self.next = refused.other();
-    }
-
-    /// Records that an attempt found its sequence number taken, or its session gone. A server reports both alike.
-    pub(super) fn on_number_refused(&mut self, refused: AttemptKind) {
-        self.next = refused.other();
-        self.holder = match refused {
-            AttemptKind::Cancellation => NumberHolder::NotCancellation,
-            AttemptKind::Original => NumberHolder::Unknown,
-        };
     }
 
     /// Records that the application has resumed the write after its deadline, and so wants the write to be tried again.

@@ -15,15 +15,15 @@
 //! a plain refusal of the retry would not tell it. So the leader still does two things:
 //!
 //! - It answers a retry from the session's cache of replies, if the write was applied.
-//! - It appends a *cancellation*: a small transaction without effect that takes the write's sequence number. Once the
+//! - It appends a *cancellation*: a small entry that takes the write's sequence number. Once the
 //!   cancellation is applied, no earlier attempt can be.
 
 use raftmap_storage::types::{NodeId, Position};
 use smallvec::SmallVec;
 
-use crate::kv::{FootprintGrowth, Request, StateMachine, WriteRef};
+use super::encode_proposal;
+use crate::kv::{FootprintGrowth, Proposal, Request, StateMachine, WriteRef};
 use crate::raft::ProposeError;
-use crate::raft::entry::COMMAND_ENTRY_TAG;
 use crate::replica::bounds::{BoundsView, Disks, Resources, Verdict, Voter};
 use crate::replica::machine::{Replica, ReplicaEnvironment, Requester};
 use crate::replica::tables::ChangeOutlook;
@@ -33,7 +33,7 @@ use crate::wire::table_report::marked_size;
 
 /// The quota is updated at every tick. With up to this many voters, that allocates nothing.
 const USUAL_VOTERS_MAX: usize = 7;
-/// The most cancellations that a leader appends while its disk stays full. Each takes less than 400 bytes.
+/// The most cancellations that a leader appends while its disk stays full. Each takes less than 100 bytes.
 const WRITE_CANCELLATIONS_ON_FULL_DISK_MAX: u32 = 4_096;
 
 impl Replica {
@@ -180,9 +180,9 @@ impl Replica {
     }
 
     /// Appends a cancellation, even beyond the log's size bound, if it fits into the log's existing files.
-    pub(super) fn append_write_cancellation(
+    pub(super) fn append_cancellation_on_full_disk(
         &mut self,
-        cancellation: WriteRef<'_>,
+        cancellation: Request,
         effects: &mut impl ReplicaEnvironment,
     ) -> Result<Position, Refusal> {
         if self.cancellations_on_full_disk >= WRITE_CANCELLATIONS_ON_FULL_DISK_MAX
@@ -194,7 +194,8 @@ impl Replica {
 
         // Keep the log time as it is, because nothing may expire on a full disk.
         self.propose_open_span(effects);
-        let payload = cancellation.encode_entry_payload(COMMAND_ENTRY_TAG, self.map.log_time()).into();
+        let payload =
+            encode_proposal(&Proposal { at: self.map.log_time(), request: cancellation }, self.map.limits())?;
         let position = self.raft.propose_ignoring_log_bound(payload).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader_refusal(),
             ProposeError::Busy { .. }

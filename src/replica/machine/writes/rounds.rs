@@ -45,7 +45,7 @@ pub(in crate::replica::machine) struct QueuedWriteRequest {
 /// The content of a queued request.
 #[derive(Debug)]
 pub(in crate::replica::machine) enum QueuedWrites {
-    /// Opens or closes a session.
+    /// Opens or closes a session, or cancels one of its writes.
     Session(Request),
     /// A single command. It is not turned into a batch, which would copy its value.
     Command(SessionOwner, Write),
@@ -54,7 +54,7 @@ pub(in crate::replica::machine) enum QueuedWrites {
 }
 
 impl QueuedWriteRequest {
-    /// Returns the number of writes in the request. Opening or closing a session counts as one.
+    /// Returns the number of writes in the request. A session request counts as one.
     fn write_count(&self) -> usize {
         if let QueuedWrites::Batch(_, batch) = &self.writes { batch.count() } else { 1 }
     }
