@@ -90,9 +90,3 @@ pub use self::{
     supervise::OnDead,
     tls::AdmitError,
 };
-// The documentation of 0.8.0 shows these names.
-#[doc(hidden)]
-pub use self::{
-    AdmitError as Refusal, CertificateRole as Role, CertifiedPeer as Certified, ReceiveCredit as Credit,
-    TransportEvent as Event,
-};

@@ -15,8 +15,8 @@ use tokio::sync::watch;
 use crate::identity::{CertificateRole, CertifiedPeer, Expiry, Fingerprint, Identity};
 use crate::tls;
 
-/// A part of the close reason with which a node refuses a revoked key. Clients of every release search for this text,
-/// so it must not change.
+/// A part of the close reason with which a node refuses a revoked key. Clients search for this text, so it
+/// is part of the protocol.
 pub(crate) const REVOKED_CLOSE_REASON: &str = " is revoked";
 /// A part of the close reason with which a node refuses a certificate from a dropped CA. This text must not change
 /// either.

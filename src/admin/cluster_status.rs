@@ -7,8 +7,7 @@
 //!
 //! These terms occur:
 //!
-//! - A *release* is a version of the software, such as 0.9.0. A node's *protocol version* is the newest that its
-//!   release supports. The *cluster version* is the protocol version that all members have agreed to use.
+//! - A *release* is a version of the software, such as 0.10.0.
 //! - [`Members`] is one node's report of the membership. Its field `members` is the list of the members.
 //! - The *level* in [`Members`] is a coarse form of the cluster version: 1 while the membership is fixed, and 2 from
 //!   cluster version 2 on. It is 0 in the empty value that stands for a missing report.
@@ -38,13 +37,8 @@ use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterUuid};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members, NodeInfo};
 use crate::wire::quota::QuotaSource;
 use crate::wire::report::NodeReport;
-use crate::wire::roster::{ListMismatch, RosterReport};
+use crate::wire::roster::ListMismatch;
 pub use crate::wire::software::LoadedAuthorities;
-pub use crate::wire::software::NEWEST_CLUSTER_VERSION;
-use crate::wire::software::peer_protocol_gauge;
-
-/// A member that its leader has not heard from for this many milliseconds counts as down.
-const DOWN_AFTER_SILENT_MS: u64 = 1_000;
 
 /// What one server has reported, or why it has not.
 #[derive(Debug)]
@@ -66,6 +60,14 @@ pub struct NodeStatusRow {
     /// The addresses that this node has found not to lead to their members. A row from [`Self::at_wrong_address`] has
     /// no answer, and holds only its own member's address here.
     pub wrong_addresses: Vec<WrongAddress>,
+    /// The node's release, such as `0.10.0`. `None` if it has not answered.
+    pub release: Option<String>,
+    /// The certificate authorities that the node has loaded. `None` also for a node without a network.
+    pub authorities: Option<LoadedAuthorities>,
+    /// Where the cluster differs from the node's list of members.
+    pub list_mismatches: Vec<ListMismatch>,
+    /// What determines the quota, according to this node.
+    pub quota_source: Option<QuotaSource>,
     /// Whether the server's report was rejected, because its cluster id differs from `--cluster-id`.
     pub is_refused: bool,
 }
@@ -82,6 +84,10 @@ impl NodeStatusRow {
             about: Default::default(),
             info: Default::default(),
             wrong_addresses: Vec::new(),
+            release: None,
+            authorities: None,
+            list_mismatches: Vec::new(),
+            quota_source: None,
             is_refused: false,
         }
     }
@@ -107,22 +113,12 @@ impl NodeStatusRow {
             about: report.node_info,
             info: report.cluster_info,
             wrong_addresses: report.wrong_addresses,
+            release: Some(report.release),
+            authorities: report.authorities,
+            list_mismatches: report.roster.mismatches,
+            quota_source: report.quota.set_by,
             is_refused: false,
         }
-    }
-
-    /// Returns the node's release, such as `0.9.0`, or `unknown` if its metrics have not arrived.
-    pub fn software_release(&self) -> String {
-        // The counter has three decimal digits for each part of the version.
-        match self.counters.get("node_release") {
-            Some(number) => format!("{}.{}.{}", number / 1_000_000, number / 1_000 % 1_000, number % 1_000),
-            None => "unknown".into(),
-        }
-    }
-
-    /// Returns the certificate authorities that the node has loaded.
-    pub fn authorities(&self) -> Option<LoadedAuthorities> {
-        LoadedAuthorities::from_counters(&self.counters)
     }
 
     /// Returns the counters as [`Metrics`], which has accessors for them.
@@ -242,80 +238,6 @@ pub fn row_of_member<'a>(rows: &'a [NodeStatusRow], member: &MemberStatus) -> Op
     })
 }
 
-/// Returns the newest protocol version that `member` supports. If the member has not answered, returns the version that
-/// other nodes saw when it last connected, or `None` if none has seen it.
-pub fn protocol_of_member(rows: &[NodeStatusRow], member: &MemberStatus) -> Option<u64> {
-    match row_of_member(rows, member) {
-        Some(row) => row.counters.get("node_speaks").copied(),
-        None => {
-            rows.iter().filter_map(|row| row.counters.get(&peer_protocol_gauge(member.id))).max().copied()
-        }
-    }
-}
-
-/// A member that keeps the cluster version from rising.
-#[derive(Debug)]
-pub struct VersionHolder {
-    /// The member's id.
-    pub id: u64,
-    /// The reason, worded to follow the member's name: "is down".
-    pub why: String,
-}
-
-/// Returns the members that keep the cluster version from rising. The version rises only while every member is up and
-/// supports a later version.
-///
-/// Returns `None` if no node has reported the members, or if the cluster version is already the newest.
-pub fn version_holders(rows: &[NodeStatusRow]) -> Option<Vec<VersionHolder>> {
-    let members = newest_members(rows);
-    let version = cluster_version(rows, members);
-    // Level 0 means that no node has reported the members.
-    if members.level == 0 || version >= NEWEST_CLUSTER_VERSION.into() {
-        return None;
-    }
-
-    let holders = members.members.iter().filter_map(|member| {
-        let why = why_member_holds_version(rows, members, member, version)?;
-        Some(VersionHolder { id: member.id, why })
-    });
-    Some(holders.collect())
-}
-
-/// Returns why `member` keeps the cluster version from rising above `version`, or `None` if it does not.
-fn why_member_holds_version(
-    rows: &[NodeStatusRow],
-    members: &Members,
-    member: &MemberStatus,
-    version: u64,
-) -> Option<String> {
-    let row = row_of_member(rows, member);
-    let is_down = row.is_none() && is_known_to_be_down(rows, members, member);
-    let outdated_protocol = protocol_of_member(rows, member).filter(|protocol| *protocol <= version);
-
-    match (outdated_protocol, row) {
-        (Some(protocol), Some(row)) => {
-            Some(format!("runs release {} with protocol {protocol}", row.software_release()))
-        }
-        (Some(protocol), None) if is_down => Some(format!("is down, and last ran with protocol {protocol}")),
-        (Some(protocol), None) => Some(format!("runs with protocol {protocol}")),
-        (None, _) if is_down => Some("is down".into()),
-        (None, _) => None,
-    }
-}
-
-/// Returns whether there is evidence that `member` is down. With a leader's report, that means that the leader has not
-/// heard from the member within the last second. Otherwise it means that the member was asked and has not answered.
-fn is_known_to_be_down(rows: &[NodeStatusRow], members: &Members, member: &MemberStatus) -> bool {
-    match members.tolerates {
-        // The report is a leader's. `heard_ms` is the time since the leader last heard from the member.
-        Some(_) => member.heard_ms.is_none_or(|ms| ms >= DOWN_AFTER_SILENT_MS),
-        // The report is not a leader's.
-        None => {
-            rows.iter().any(|row| row.answer.is_err() && row.configured_member_id(members) == Some(member.id))
-        }
-    }
-}
-
 /// Returns the addresses of the servers, grouped by the cluster id that they report.
 pub fn servers_by_cluster_id(rows: &[NodeStatusRow]) -> BTreeMap<ClusterUuid, Vec<&str>> {
     let mut clusters = BTreeMap::<_, Vec<_>>::new();
@@ -359,26 +281,25 @@ pub fn list_mismatches(rows: &[NodeStatusRow]) -> BTreeMap<ListMismatch, BTreeSe
     let mut all = BTreeMap::<_, BTreeSet<_>>::new();
     for row in rows {
         let Ok(node) = &row.answer else { continue };
-        for mismatch in RosterReport::from_counters(&row.counters).mismatches {
-            all.entry(mismatch).or_default().insert(node.id.0);
+        for mismatch in &row.list_mismatches {
+            all.entry(*mismatch).or_default().insert(node.id.0);
         }
     }
     all
 }
 
-/// Returns what determines the quota, according to the leader's metrics.
+/// Returns what determines the quota, according to the leader.
 pub fn quota_source(rows: &[NodeStatusRow]) -> Option<QuotaSource> {
     let leader = find_leader(responding_nodes(rows))?;
-    QuotaSource::from_counters(&row_of_node(rows, leader)?.counters)
+    row_of_node(rows, leader)?.quota_source
 }
 
 /// Returns the name of a bootstrap state in JSON, and its description in the status table. The normal state has no
 /// description.
 pub fn bootstrap_state_labels(state: BootstrapState) -> (&'static str, Option<&'static str>) {
     match state {
-        BootstrapState::AwaitsInit => ("awaits_init", Some("has no log, and waits for raftmap init")),
-        BootstrapState::AwaitsPeers => {
-            ("awaits_peers", Some("has no log, and waits for its peers to bootstrap a cluster"))
+        BootstrapState::AwaitsInit | BootstrapState::AwaitsPeers => {
+            ("awaits_init", Some("has no log, and waits for raftmap init"))
         }
         BootstrapState::AwaitsLeader => {
             ("awaits_leader", Some("has no log, and waits for the leader of an existing cluster"))
@@ -442,7 +363,6 @@ pub fn status_json(rows: &[NodeStatusRow]) -> Value {
 
     let ids: Vec<String> = servers_by_cluster_id(rows).keys().map(ToString::to_string).collect();
     let wrong = |wrong: &WrongAddress| json!({ "id": wrong.node, "address": wrong.address, "why": wrong.to_string() });
-    let holder = |VersionHolder { id, why }| json!({ "id": id, "why": why });
     let mismatch = |(mismatch, lists_of): (ListMismatch, BTreeSet<u64>)| {
         let votes = matches!(mismatch, ListMismatch::UnlistedVoter(_));
         json!({ "id": mismatch.node(), "votes": votes, "lists_of": lists_of, "why": mismatch.to_string() })
@@ -457,7 +377,7 @@ pub fn status_json(rows: &[NodeStatusRow]) -> Value {
         "nodes": nodes,
         "level": level,
         "cluster_version": level.map(|_| cluster_version(rows, members)),
-        "version_held_by": Vec::from_iter(version_holders(rows).into_iter().flatten().map(holder)),
+        "version_held_by": [],
         "voters": level.map(|_| members.voters()),
         "tolerates": members.tolerates,
         "waits_for": members.waits_for,
@@ -528,10 +448,10 @@ pub fn node_json(
         // The role in the membership, such as voter. The key "role" below is the role in Raft, such as leader.
         "seat": role_in_configuration(row, node, members),
         "disk": about.map(|about| about.disk.to_string()),
-        "version": row.software_release(),
+        "version": row.release,
         // The boot counter, which rises with each start from this data directory.
         "boot": row.counters.get("node_boot"),
-        // The newest protocol version that the node supports.
+        // The node's protocol.
         "speaks": row.counters.get("node_speaks"),
         "level": own_members.map(|own_members| own_members.level),
         "era": own_members.map(|own_members| own_members.era),
@@ -572,7 +492,7 @@ pub fn node_json(
     });
 
     // Add the groups of values that are derived from the counters.
-    object["ca"] = row.authorities().map(authorities_json).into();
+    object["ca"] = row.authorities.as_ref().map(authorities_json).into();
     object["disk_short"] = row.is_short_of_disk_space().into();
     object["disk_spare_bytes"] = metrics.disk_free_or_reclaimable_bytes().into();
     object["memory"] = json!(metrics.memory());
@@ -585,7 +505,7 @@ pub fn node_json(
 }
 
 /// Renders the certificate authorities that a node has loaded.
-fn authorities_json(loaded: LoadedAuthorities) -> Value {
+fn authorities_json(loaded: &LoadedAuthorities) -> Value {
     json!({
         "issuer": loaded.issuer.map(|id| id.to_string()),
         "trusted": Vec::from_iter(loaded.trusted.iter().map(ToString::to_string)),

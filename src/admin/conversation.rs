@@ -116,10 +116,6 @@ impl AdminConnection {
             Err(_elapsed) => return Err(Error::NoAnswer { deadline: timeout }),
         };
 
-        // A server responds with id 0 to a request that it cannot decode.
-        if response.id == 0 {
-            return Err(Error::Unsupported(format!("{} is too old, upgrade it", self.server)));
-        }
         response.body.map_err(Error::from)
     }
 }

@@ -27,7 +27,7 @@ use super::init_routes::{InitRoutes, Routed};
 use crate::clerk::connection::link::Connector;
 use crate::clerk::error::{Error, chain};
 use crate::clerk::{Clerk, ConnectError, ConnectOptions};
-use crate::wire::addresses::{NodeAddresses, WRONG_ADDRESSES_GAUGE};
+use crate::wire::addresses::NodeAddresses;
 use crate::wire::client::{RequestBody, ResponseBody};
 use crate::wire::cluster::{ClusterInitRequest, ClusterUuid};
 use crate::wire::members::{Address, MEMBERS_MAX};
@@ -373,16 +373,12 @@ impl ClusterInitRun<'_> {
         let mut rosters = BTreeMap::new();
         for member in &init.members {
             let id = member.incarnation.id.0;
-            match self.request_addresses(self.route_to(&member.address)).await {
-                AddressReport::Reported(addresses, roster) => {
-                    reported.insert(id, *addresses);
-                    rosters.insert(id, roster);
-                }
-                AddressReport::TooOld => {}
-                AddressReport::NoAnswer => {
-                    return Ok(Some(format!("node {id} does not answer at {}", member.address)));
-                }
-            }
+            let Some((addresses, roster)) = self.request_addresses(self.route_to(&member.address)).await
+            else {
+                return Ok(Some(format!("node {id} does not answer at {}", member.address)));
+            };
+            reported.insert(id, addresses);
+            rosters.insert(id, roster);
         }
 
         init_addresses::check_families(&rosters)?;
@@ -408,28 +404,13 @@ impl ClusterInitRun<'_> {
         init_addresses::check_reported_addresses(init, &reported, &found)
     }
 
-    /// Asks `node` for the addresses that it was configured with.
-    async fn request_addresses(&self, node: &Address) -> AddressReport {
-        // An old node cannot decode the request for its addresses. Only nodes that can decode it have this metric.
-        let answer = self.routes.request(node, self.request_timeout, RequestBody::Metrics).await;
-        let Some(Ok(ResponseBody::Metrics(metrics))) = answer else { return AddressReport::NoAnswer };
-        if !metrics.counters.contains_key(WRONG_ADDRESSES_GAUGE) {
-            return AddressReport::TooOld;
-        }
-
-        match self.routes.request(node, self.request_timeout, RequestBody::Addresses).await {
-            Some(Ok(ResponseBody::Addresses(addresses))) => {
-                AddressReport::Reported(addresses, RosterReport::from_counters(&metrics.counters))
-            }
-            _ => AddressReport::NoAnswer,
-        }
+    /// Asks `node` for the addresses that it was configured with, and whom it reaches. Returns `None` without an answer.
+    async fn request_addresses(&self, node: &Address) -> Option<(NodeAddresses, RosterReport)> {
+        let request = |body| self.routes.request(node, self.request_timeout, body);
+        let Ok(ResponseBody::Report(report)) = request(RequestBody::Report).await? else { return None };
+        let Ok(ResponseBody::Addresses(addresses)) = request(RequestBody::Addresses).await? else {
+            return None;
+        };
+        Some((*addresses, report.roster))
     }
-}
-
-/// The result of asking a node for the addresses that it was configured with.
-enum AddressReport {
-    Reported(Box<NodeAddresses>, RosterReport),
-    /// The node runs a release that cannot report its addresses.
-    TooOld,
-    NoAnswer,
 }

@@ -136,15 +136,8 @@ fn step_for_existing_cluster(answers: &[Answer<'_>], cluster_id: Option<ClusterU
     )))
 }
 
-/// Checks that no node was started to bootstrap by itself, or to stay without a vote.
+/// Checks that no node was started to stay without a vote.
 fn check_start_options(answers: &[Answer<'_>]) -> Result<(), InitError> {
-    if let Some(id) = first_in_state(answers, BootstrapState::AwaitsPeers) {
-        return Err(InitError::Refused(format!(
-            "node {id} runs an earlier release, and bootstraps by its own list of peers: upgrade it, or start it with \
-             `NodeOptions::join`"
-        )));
-    }
-
     if let Some(Answer { id, .. }) = answers.iter().find(|answer| answer.info.is_learner) {
         return Err(InitError::Refused(format!(
             "node {id} was started with `NodeOptions::without_vote`, and init lists the voters: leave it out, it joins by itself"
@@ -178,7 +171,7 @@ mod tests {
     use raftmap_storage::types::DiskId;
 
     use super::*;
-    use crate::wire::cluster::BootstrapState::{AwaitsInit, AwaitsLeader, AwaitsPeers, HasLog, Initializing};
+    use crate::wire::cluster::BootstrapState::{AwaitsInit, AwaitsLeader, HasLog, Initializing};
 
     /// Nodes 1, 2, … in these states and with cluster ids of these bytes; `None` does not answer.
     fn describe_next_step(nodes: &[Option<(BootstrapState, Option<u8>)>]) -> String {
@@ -211,7 +204,6 @@ mod tests {
         assert_next_step(&[empty, empty, None], "AwaitNodes(\"node 3 does not answer");
         assert_next_step(&[empty, Some((AwaitsLeader, None))], "AwaitNodes(\"node 2 is empty, and has heard");
         assert_next_step(&[None, Some((AwaitsLeader, None))], "AwaitNodes(\"node 1 does not answer");
-        assert_next_step(&[empty, Some((AwaitsPeers, None))], "start it with `NodeOptions::join`");
         assert_next_step(
             &[empty, empty, empty, empty],
             "node 4 was started with `NodeOptions::without_vote`",

@@ -49,12 +49,7 @@ use crate::wire::report::{NodeReport, Readiness};
 /// # Errors
 /// [`Error::NoAnswer`] if the node does not respond within `timeout`. Other errors if it refuses, or there is no usable identity.
 pub async fn status(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<NodeStatus> {
-    into_status(request_once(server, options, timeout, RequestBody::Status).await?)
-}
-
-/// Extracts the status from the response to a status request.
-fn into_status(answer: ResponseBody) -> Result<NodeStatus> {
-    match answer {
+    match request_once(server, options, timeout, RequestBody::Status).await? {
         ResponseBody::Status(status) => Ok(*status),
         other => Err(Error::Protocol(format!("unexpected response to a status request: {other:?}"))),
     }
@@ -109,8 +104,8 @@ pub async fn cluster_info(
     }
 }
 
-/// Returns all that the node at `server` reports about itself, over one connection and within one `timeout`. If only
-/// the status arrives, the other parts of the report are left empty.
+/// Returns all that the node at `server` reports about itself, over one connection and within one `timeout`. If the
+/// members do not arrive in time, they are left out.
 ///
 /// # Errors
 /// As [`status`].
@@ -178,13 +173,13 @@ async fn report_via_endpoint(
 
 /// The result of requesting the parts of a report, which may have ended early.
 struct PartialReport {
-    /// The report with the parts that have arrived. `None` if not even the status has arrived.
+    /// The report with the parts that have arrived. `None` if nothing has arrived.
     report: Option<NodeReport>,
     /// The error that has ended the requests early, if any.
     error: Option<Error>,
 }
 
-/// Requests the parts of a report one after another, beginning with the status.
+/// Requests a report, and then its members.
 async fn request_report_parts(
     endpoint: ClientEndpoint,
     server: SocketAddr,
@@ -194,15 +189,13 @@ async fn request_report_parts(
     let mut report = None;
     let result = with_timeout(timeout, async {
         let mut connection = AdminConnection::connect(server, endpoint, timeout).await?;
-        let status = into_status(connection.request(RequestBody::Status).await?)?;
-        let report = report.insert(NodeReport::new(status));
-
-        for request in NodeReport::OPTIONAL_REQUESTS {
-            report.add_response(connection.request(request).await?);
-        }
-        if let Some(request) = report.follow_up_request() {
-            report.add_response(connection.request(request).await?);
-        }
+        let report = match connection.request(RequestBody::Report).await? {
+            ResponseBody::Report(arrived) => report.insert(*arrived),
+            other => {
+                return Err(Error::Protocol(format!("unexpected response to a report request: {other:?}")));
+            }
+        };
+        report.add_members(connection.request(RequestBody::Members).await?);
         Ok(())
     })
     .await;

@@ -573,10 +573,6 @@ fn limit_from_message(text: &str) -> Option<Limit> {
 
 impl From<Refusal> for Error {
     fn from(refusal: Refusal) -> Self {
-        if let Some(why) = refusal.damage() {
-            return Self::Damaged { why: why.into() };
-        }
-
         match refusal {
             Refusal::NotLeader { .. } | Refusal::Leaderless { .. } | Refusal::Lost => Self::NoLeader,
             Refusal::NotServing { why, .. } => Self::NotReady { why },
@@ -601,7 +597,8 @@ impl From<Refusal> for Error {
             Refusal::PermissionDenied { key, is_range, is_write } => {
                 Self::PermissionDenied { key, is_range, is_write }
             }
-            Refusal::Unused => Self::Protocol("the server gave no reason".into()),
+            Refusal::Unsupported { why } => Self::Unsupported(why),
+            Refusal::Damaged { why } => Self::Damaged { why },
             Refusal::AtQuota { used, quota, set_by } => {
                 Self::QuotaExceeded { used, quota, set_by: Some(set_by) }
             }

@@ -7,7 +7,7 @@ use super::error::Result;
 use super::{Clerk, MemberError, unexpected_response};
 use crate::wire::client::{Metrics, RequestBody, ResponseBody};
 use crate::wire::members::AdminRequest;
-use crate::wire::quota::{Quota, QuotaSource};
+use crate::wire::quota::Quota;
 
 /// The smallest quota that one pair fits into: a key of one byte, and the 64 bytes that the quota charges for each
 /// pair.
@@ -28,20 +28,10 @@ impl Clerk {
         // Only the leader serves a read index, so this directs the next request to the leader.
         self.read_index().await?;
         let clerk = self.with_deadline(countdown.remaining());
-        let mut quota = match clerk.run_node_call(RequestBody::Quota).await? {
-            ResponseBody::Quota(quota) => quota,
-            other => return Err(unexpected_response(&other)),
-        };
-
-        // The response does not say what determines an automatic quota. The leader's counters do.
-        quota.set_by = match quota.set {
-            Some(_) => Some(QuotaSource::Setting),
-            None => {
-                let metrics = self.with_deadline(countdown.remaining()).server_metrics().await?;
-                QuotaSource::from_counters(&metrics.counters)
-            }
-        };
-        Ok(quota)
+        match clerk.run_node_call(RequestBody::Quota).await? {
+            ResponseBody::Quota(quota) => Ok(quota),
+            other => Err(unexpected_response(&other)),
+        }
     }
 
     /// Returns the counters of the server that this client currently uses. After a linearizable read, that server is

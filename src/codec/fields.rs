@@ -47,8 +47,13 @@ pub(crate) trait Tagged: Sized {
 }
 
 /// Gives each field of a struct its tag, as the [module](self) shows. The tags must ascend from 1.
+///
+/// Fields that are not encoded may follow the list, with the values that a reader gives them: `unsent { cache: None }`.
 macro_rules! tagged_fields {
-    ($name:ty { $($(#[$helper:meta])* $tag:literal => $field:ident: $type:ty $(= $default:expr)?),+ $(,)? }) => {
+    (
+        $name:ty { $($(#[$helper:meta])* $tag:literal => $field:ident: $type:ty $(= $default:expr)?),+ $(,)? }
+        $(unsent { $($unsent:ident: $value:expr),+ })?
+    ) => {
         const _: () = {
             use $crate::codec::CodecError;
             use $crate::codec::fields::{Fields, Tagged, tags_ascend};
@@ -78,7 +83,8 @@ macro_rules! tagged_fields {
 
                             let found = fields.get::<Value>($tag, stringify!($field))?.map(|value| value.0);
                             found $(.or(Some($default)))?.ok_or_else(|| fields.missing($tag, stringify!($field)))?
-                        }),+
+                        },)+
+                        $($($unsent: $value,)+)?
                     })
                 }
             }

@@ -8,26 +8,32 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::tagged;
 use crate::codec::deserialize_at_most;
+use crate::codec::fields::tagged_fields;
 use crate::raft::membership::configuration::{Address, MEMBERS_MAX};
 
-/// The gauge with the length of [`NodeAddresses::wrong`].
-pub const WRONG_ADDRESSES_GAUGE: &str = "node_wrong_addresses_now";
-
 /// A node's addresses.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeAddresses {
     /// The address that the node advertises.
     pub advertised: Address,
     /// Whether the node has reached itself at the advertised address.
     pub is_confirmed: bool,
     /// The addresses that the node was given with `--join`.
-    #[serde(deserialize_with = "deserialize_at_most::<MEMBERS_MAX, _, _>")]
     pub join: Vec<Address>,
     /// The addresses that the node has found to be wrong, and gives to no client.
-    #[serde(deserialize_with = "deserialize_at_most::<MEMBERS_MAX, _, _>")]
     pub wrong: Vec<WrongAddress>,
 }
+
+tagged_fields!(NodeAddresses {
+    1 => advertised: Address,
+    2 => is_confirmed: bool = false,
+    #[serde(deserialize_with = "deserialize_at_most::<MEMBERS_MAX, _, _>")]
+    3 => join: Vec<Address> = Vec::new(),
+    #[serde(with = "tagged::per_member")]
+    4 => wrong: Vec<WrongAddress> = Vec::new(),
+});
 
 /// An address that does not lead to its node. Clients are not sent there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +49,13 @@ pub struct WrongAddress {
     /// What is wrong with the address.
     pub fault: AddressFault,
 }
+
+tagged_fields!(WrongAddress {
+    1 => node: u64,
+    2 => address: Address,
+    3 => is_advertised: bool = false,
+    4 => fault: AddressFault,
+});
 
 /// Why an address is wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,8 +16,8 @@
 //! - An *image* is a point-in-time copy of the map, which a backup downloads in parts.
 //! - "Thesis" refers to Diego Ongaro's dissertation on Raft.
 //!
-//! Variants are encoded by their position, so a new one goes last, and needs a new version of the
-//! client protocol.
+//! Variants are encoded by their position, so a new one goes last. A node answers a request that it does not know with
+//! [`Refusal::Unsupported`]. It must send a new kind of response only for a new kind of request.
 
 use std::net::SocketAddr;
 
@@ -25,15 +25,17 @@ use bytes::Bytes;
 use raftmap_storage::types::{ClusterId, Index, NodeId, Position, StaticMembership};
 use serde::{Deserialize, Serialize};
 
-use super::WireError;
 use super::addresses::NodeAddresses;
 use super::cluster::{ClusterInfo, ClusterInitRequest};
 use super::members::{Members, NodeInfo};
+use super::protocol::RELEASE;
 use super::quota::{NAMED_MEMBERS_MAX, Quota, QuotaSource};
+use super::report::NodeReport;
 pub use super::status::{Metrics, NodeStatus};
 use super::turn::TransactionTurnRequest;
 pub use super::welcome::{ClientHello, REPORTED_LEADERSHIPS_MAX, ServerHistory, ServerTiming, ServerWelcome};
-use crate::codec::{self, octets, text};
+use super::{WireError, tagged};
+use crate::codec::{self, ZeroCopyDecoder, octets, text};
 pub use crate::kv::Aborted;
 use crate::kv::{
     self, ApplyOutcome, ConditionalSelect, Page, PrefixableKeys, ReadSnapshotRequest, ReadSnapshotResponse,
@@ -54,9 +56,6 @@ pub const BACKUP_IMAGE_PART_BYTES: usize = 1 << 20;
 
 /// The name in [`Metrics`] of the cluster version below which the node's log can no longer fall.
 pub const SETTLED_CLUSTER_VERSION_COUNTER: &str = "raft_settled_cluster_version";
-
-/// The name in [`Metrics`] of the number of connected clients that speak an older protocol than this build.
-pub const OLD_CLIENTS_GAUGE: &str = "node_old_clients_now";
 
 impl Metrics {
     /// Returns [that version](SETTLED_CLUSTER_VERSION_COUNTER). A node of release 0.8.0 reports none, and has at most 6.
@@ -128,6 +127,7 @@ impl Request {
             | RequestBody::ClusterInfo
             | RequestBody::Quota
             | RequestBody::Addresses
+            | RequestBody::Report
             | RequestBody::Init(_)
             | RequestBody::Image { .. }
             | RequestBody::Part { .. }
@@ -193,14 +193,13 @@ pub enum RequestBody {
     /// Asks which cluster the node belongs to.
     ClusterInfo,
     /// Bootstraps a cluster on the node.
-    Init(ClusterInitRequest),
+    Init(#[serde(with = "tagged")] ClusterInitRequest),
     /// Asks for the map's quota and its current size.
     Quota,
     /// The same as one [`RequestBody::Write`] or [`RequestBody::Transact`] for each write of the batch, with
     /// consecutive ids that start at this request's id.
     WriteBatch(WriteBatch),
-    /// Asks for the node's [`NodeAddresses`]. Only a node whose metrics include
-    /// [`WRONG_ADDRESSES_GAUGE`](super::addresses::WRONG_ADDRESSES_GAUGE) understands this request.
+    /// Asks for the node's [`NodeAddresses`].
     Addresses,
     /// A read of the leader's applied state, which no quorum confirms: a deposed leader may answer it.
     ReadAtLeader {
@@ -223,6 +222,8 @@ pub enum RequestBody {
     Compact,
     /// Cancels the write with this id. If that write was executed, the response is the write's.
     Cancel(kv::RequestId),
+    /// Asks for the node's [`NodeReport`], without the members.
+    Report,
 }
 
 impl RequestBody {
@@ -462,7 +463,7 @@ pub enum ResponseBody {
         last: bool,
     },
     /// The membership.
-    Members(Box<Members>),
+    Members(#[serde(with = "tagged")] Box<Members>),
     /// A request without any other result has succeeded. For an admin request, the desired state is reached and
     /// committed.
     Granted,
@@ -483,11 +484,11 @@ pub enum ResponseBody {
     /// The changes that a watch has asked for.
     WatchResponse(Box<WatchResponse>),
     /// The node's [`NodeInfo`].
-    NodeInfo(Box<NodeInfo>),
+    NodeInfo(#[serde(with = "tagged")] Box<NodeInfo>),
     /// Which cluster the node belongs to.
-    ClusterInfo(ClusterInfo),
+    ClusterInfo(#[serde(with = "tagged")] ClusterInfo),
     /// The map's quota and its current size.
-    Quota(Quota),
+    Quota(#[serde(with = "tagged")] Quota),
     /// The same as one [`ResponseBody::Written`] for each element, with consecutive ids that start at this response's
     /// id. Only writes that came in a batch are answered this way, but the responses need not be grouped as the
     /// requests were.
@@ -503,7 +504,7 @@ pub enum ResponseBody {
         response: ReadSnapshotResponse,
     },
     /// The node's [`NodeAddresses`].
-    Addresses(Box<NodeAddresses>),
+    Addresses(#[serde(with = "tagged")] Box<NodeAddresses>),
     /// Like [`ResponseBody::WrittenBatch`], but each element stands for a [`ResponseBody::Transacted`].
     TransactedBatch(
         #[serde(deserialize_with = "codec::deserialize_at_most::<WRITES_PER_BATCH_MAX, _, _>")]
@@ -516,6 +517,8 @@ pub enum ResponseBody {
         /// The index of the cancellation's entry.
         index: Index,
     },
+    /// The node's [`NodeReport`].
+    Report(#[serde(with = "tagged")] Box<NodeReport>),
 }
 
 impl ResponseBody {
@@ -545,6 +548,7 @@ impl ResponseBody {
             | Self::ClusterInfo(_)
             | Self::Quota(_)
             | Self::Addresses(_)
+            | Self::Report(_)
             | Self::Queued
             | Self::Granted => None,
         }
@@ -589,8 +593,12 @@ pub enum Refusal {
     AdminRequest(AdminError),
     /// The request needs the identity of a member, or of a client named `operator`.
     NotAllowed,
-    /// Never sent. It keeps the positions of the later variants.
-    Unused,
+    /// The node cannot decode the request, which may be of a later release.
+    Unsupported {
+        /// The node's release, and what to do.
+        #[serde(with = "text")]
+        why: String,
+    },
     /// The client's certificate does not permit access to a key of the request.
     PermissionDenied {
         /// The key, or where the range starts.
@@ -637,22 +645,18 @@ pub enum Refusal {
         #[serde(with = "text")]
         why: String,
     },
+    /// The request needs a damaged table, which no other member can repair.
+    Damaged {
+        /// What is damaged, and what to do.
+        #[serde(with = "text")]
+        why: String,
+    },
 }
 
 impl Refusal {
-    /// How the text of a refusal for damage begins.
-    const DAMAGE_PREFIX: &str = "the map is damaged: ";
-
-    /// Returns the refusal of a request that needs a damaged table. It is a [`BadRequest`](Self::BadRequest), which
-    /// clients of every release take as final.
-    pub(crate) fn for_damage(why: &str) -> Self {
-        Self::BadRequest { what: format!("{}{why}", Self::DAMAGE_PREFIX) }
-    }
-
-    /// Returns the reason, if this is a refusal [for damage](Self::for_damage).
+    /// Returns the reason, if this is a refusal [for damage](Self::Damaged).
     pub(crate) fn damage(&self) -> Option<&str> {
-        let Self::BadRequest { what } = self else { return None };
-        what.strip_prefix(Self::DAMAGE_PREFIX)
+        if let Self::Damaged { why } = self { Some(why) } else { None }
     }
 }
 
@@ -689,6 +693,13 @@ pub fn encode_request(request: &Request) -> Result<Bytes, WireError> {
 pub fn decode_request(bytes: &[u8]) -> Result<Request, WireError> {
     codec::decode_without_canonical_check(bytes, REQUEST_BYTES_MAX)
         .map_err(|_| WireError::Malformed { what: "request", length: bytes.len() })
+}
+
+/// Returns the response to a request that cannot be decoded, or `None` if `bytes` do not even begin with an id.
+pub fn refuse_unknown_request(bytes: &[u8]) -> Option<Response> {
+    let id = ZeroCopyDecoder(bytes).read_varint()?;
+    let why = format!("the node runs raftmap {RELEASE}, which does not know this request: upgrade the node");
+    Some(Response { id, body: Err(Refusal::Unsupported { why }) })
 }
 
 /// Encodes a response.

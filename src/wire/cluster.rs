@@ -8,6 +8,7 @@ use raftmap_storage::types::{DiskId, Position};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::deserialize_at_most;
+use crate::codec::fields::tagged_fields;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{Address, MEMBERS_MAX};
 
@@ -26,12 +27,19 @@ pub struct ClusterInfo {
     pub cluster_id: Option<ClusterUuid>,
     /// How far the node is on its way into a cluster.
     pub state: BootstrapState,
-    /// Whether the node could bootstrap a second cluster if its data directory were lost. Only a node of release 0.8.0
-    /// says so.
+    /// Always `false`.
     pub advises_join: bool,
     /// Whether the node was started with `--learner`, and so does not ask to become a voter.
     pub is_learner: bool,
 }
+
+tagged_fields!(ClusterInfo {
+    1 => node: u64,
+    2 => disk: DiskId,
+    3 => cluster_id: Option<ClusterUuid> = None,
+    4 => state: BootstrapState,
+    5 => is_learner: bool = false,
+} unsent { advises_join: false });
 
 /// How far a node is on its way into a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,7 +47,7 @@ pub struct ClusterInfo {
 pub enum BootstrapState {
     /// The log is empty, and the node has heard of no cluster. It waits for `init` or for a leader.
     AwaitsInit,
-    /// The log is empty, and the node will bootstrap a cluster with its peers. Only a node of release 0.8.0 does that.
+    /// No node reports this state.
     AwaitsPeers,
     /// The log is empty, and the node has heard of a cluster. It waits for that cluster's leader, and never bootstraps.
     AwaitsLeader,
@@ -66,6 +74,11 @@ pub struct ClusterInitRequest {
     #[serde(deserialize_with = "deserialize_at_most::<MEMBERS_MAX, _, _>")]
     pub members: Vec<InitialMember>,
 }
+
+tagged_fields!(ClusterInitRequest {
+    #[serde(deserialize_with = "deserialize_at_most::<MEMBERS_MAX, _, _>")]
+    1 => members: Vec<InitialMember>,
+});
 
 /// Identifies a log entry that a node knew to be committed, so that another member can check whether its log has the
 /// same entry.

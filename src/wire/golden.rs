@@ -1,5 +1,7 @@
-//! Bytes that this version writes and that every later one must still read. A change here is a change of the
-//! protocol.
+//! The bytes of every message. Only a new tagged field or a new variant leaves the protocol number as it is. The messages with
+//! tagged fields are in `tagged_messages`.
+
+mod tagged_messages;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,17 +13,14 @@ use raftmap_storage::types::{
 
 use super::WireError;
 use super::client::{
-    ClientHello, NodeStatus, Query, Refusal, Request, RequestBody, Response, ResponseBody, ServerWelcome,
-    decode_request, decode_response, encode_request, encode_response,
+    NodeStatus, Query, Refusal, Request, RequestBody, Response, ResponseBody, decode_request,
+    decode_response, encode_request, encode_response,
 };
-use super::cluster::{
-    BootstrapState, ClusterInfo, ClusterInitRequest, ClusterUuid, CommittedEntryFingerprint, InitialMember,
-};
+use super::cluster::{ClusterUuid, CommittedEntryFingerprint};
 use super::handshake::{
     ClusterIdLocation, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeProcess, PeerNote,
 };
 use super::hello::MemberHello;
-use super::members::{MemberRole, MemberStatus, Members, NodeInfo};
 use super::peer::{self, SnapshotAnnouncement};
 use crate::kv::{
     AbortReason, Aborted, Command, Condition, ConditionalSelect, KeyChange, Keys, MirrorLoadProgress, Page,
@@ -30,7 +29,7 @@ use crate::kv::{
     WatchRequest, WatchResponse, WithTtl, Write,
 };
 use crate::raft::Version;
-use crate::raft::membership::configuration::{Configuration, MEMBERS_MAX};
+use crate::raft::membership::configuration::Configuration;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::{
     Append, AppendOutcome, Greeting, Incarnation, Message, MessageBody, NodeRunId, RememberedPeerProgress,
@@ -347,31 +346,10 @@ fn turn_requests_and_responses_have_their_golden_bytes() {
 }
 
 #[test]
-fn address_requests_and_responses_have_their_golden_bytes() {
-    use super::addresses::{AddressFault, NodeAddresses, WrongAddress};
-
-    check_request(RequestBody::Addresses, "0513");
-    let at = || "a:1".parse().expect("an address");
-    for (fault, golden) in [
-        (AddressFault::OtherNode(7), "0007"),
-        (AddressFault::SameId, "01"),
-        (AddressFault::NoAnswer, "02"),
-        (AddressFault::Loopback, "03"),
-    ] {
-        let wrong = vec![WrongAddress { node: 2, address: at(), is_advertised: true, fault }];
-        let addresses = NodeAddresses { advertised: at(), is_confirmed: false, join: vec![at()], wrong };
-        let golden = format!("05001503613a31000103613a31010203613a3101{golden}");
-        check_response(Ok(ResponseBody::Addresses(Box::new(addresses))), &golden);
-    }
-}
-
-#[test]
 fn quota_messages_have_their_golden_bytes() {
     check_request(RequestBody::Quota, "0511");
     check_request(RequestBody::AdminRequest(AdminRequest::Quota(Some(9))), "050b050109");
     check_request(RequestBody::AdminRequest(AdminRequest::Quota(None)), "050b0500");
-    let quota = super::quota::Quota { used: 7, limit: Some(8), set: None, automatic: Some(8), set_by: None };
-    check_response(Ok(ResponseBody::Quota(quota)), "050012070108000108");
     let at_quota = |set_by| Refusal::AtQuota { used: 7, quota: 8, set_by };
     check_response(Err(at_quota(super::quota::QuotaSource::Setting)), "05010d070800");
     check_response(Err(at_quota(super::quota::QuotaSource::Member { id: 3, memory: 9 })), "05010d0708010309");
@@ -432,73 +410,6 @@ fn notes_between_peers_have_their_golden_bytes() {
 }
 
 #[test]
-fn cluster_info_and_init_messages_have_their_golden_bytes() {
-    let disk = DiskId([0xd3; 16]);
-    let on = "d3".repeat(16);
-    check_request(RequestBody::ClusterInfo, "050f");
-    let member = InitialMember {
-        incarnation: Incarnation { id: NodeId(3), disk },
-        address: "a:1".parse().expect("an address"),
-    };
-    let init = |count| RequestBody::Init(ClusterInitRequest { members: vec![member.clone(); count] });
-    check_request(init(1), &format!("05100103{on}03613a31"));
-    for (count, is_read) in [(MEMBERS_MAX, true), (MEMBERS_MAX + 1, false)] {
-        let bytes = encode_request(&Request { id: 5, body: init(count) }).expect("encodes");
-        assert_eq!(decode_request(&bytes).is_ok(), is_read, "{count} members");
-    }
-    let info = |state| ClusterInfo {
-        node: 3,
-        disk,
-        cluster_id: None,
-        state,
-        advises_join: false,
-        is_learner: false,
-    };
-    for (state, code) in [
-        (BootstrapState::AwaitsInit, 0),
-        (BootstrapState::AwaitsPeers, 1),
-        (BootstrapState::AwaitsLeader, 2),
-        (BootstrapState::Initializing, 3),
-    ] {
-        check_response(Ok(ResponseBody::ClusterInfo(info(state))), &format!("05001103{on}000{code}0000"));
-    }
-    let cluster_id = Some(ClusterUuid::from_bytes([0xab; 16]));
-    let member =
-        ClusterInfo { cluster_id, advises_join: true, is_learner: true, ..info(BootstrapState::HasLog) };
-    check_response(
-        Ok(ResponseBody::ClusterInfo(member)),
-        &format!("05001103{on}01{}040101", "ab".repeat(16)),
-    );
-}
-
-#[test]
-fn client_hellos_and_welcomes_have_their_golden_bytes() {
-    assert_eq!(hex(&ClientHello::CURRENT.encode().expect("encodes")), "0107");
-
-    let timing = super::client::ServerTiming { heartbeat_ms: 10, election_min_ms: 50 };
-    let with_id = format!("05070301{}0a32", "ab".repeat(16));
-    let id = Some(ClusterUuid::from_bytes([0xab; 16]));
-    let leaderships = [(2, 9), (5, 8)].map(|(first, id)| crate::raft::Leadership { first: Index(first), id });
-    let history = super::client::ServerHistory { restored_from: id, leaderships: leaderships.into() };
-    let with_history = format!("070703000a3201{}0202090508", "ab".repeat(16));
-    for (cluster, history, golden) in
-        [(None, None, "050703000a32"), (id, None, &with_id), (None, Some(history), &with_history)]
-    {
-        let welcome = ServerWelcome { node: NodeId(7), era: 3, cluster, timing, history };
-        let bytes = welcome.encode().expect("encodes");
-        assert_eq!(hex(&bytes), golden);
-        assert_eq!(ServerWelcome::check_protocol(&bytes), Ok(()));
-        assert_eq!(ServerWelcome::decode(&bytes), Ok(welcome.clone()));
-
-        let notice = welcome.encode_notice().expect("encodes");
-        assert_eq!(hex(&notice), format!("0002{golden}"));
-        assert_eq!(ServerWelcome::decode_notice(&notice), Some(welcome));
-        assert!(decode_response(&notice).is_err());
-    }
-    assert!(ServerWelcome::decode(&[6, 7, 3, 0, 10, 50]).is_err());
-}
-
-#[test]
 fn client_requests_have_their_golden_bytes() {
     check_request(RequestBody::Open, "0500");
     check_request(RequestBody::Close { session: SessionId(7) }, "050107");
@@ -520,6 +431,10 @@ fn client_requests_have_their_golden_bytes() {
     check_request(RequestBody::Part { image: 1, offset: 2 }, "05090102");
     check_request(RequestBody::Digest, "0506");
     check_request(RequestBody::Members, "050a");
+    check_request(RequestBody::NodeInfo, "050e");
+    check_request(RequestBody::ClusterInfo, "050f");
+    check_request(RequestBody::Addresses, "0513");
+    check_request(RequestBody::Report, "0519");
     let joiner = JoinRequest {
         incarnation: Incarnation { id: NodeId(3), disk: DiskId([0xd3; 16]) },
         max_protocol: Version::V2,
@@ -597,6 +512,8 @@ fn client_responses_have_their_golden_bytes() {
     check_response(Err(Refusal::Lost), "050107");
     check_response(Err(Refusal::Stopping), "050108");
     check_response(Err(Refusal::NotAllowed), "05010a");
+    check_response(Err(Refusal::Unsupported { why: "w".into() }), "05010b0177");
+    check_response(Err(Refusal::Damaged { why: "w".into() }), "0501120177");
 }
 
 #[test]
@@ -640,49 +557,7 @@ fn transactions_and_atomic_reads_have_their_golden_bytes() {
 }
 
 #[test]
-fn node_info_messages_have_their_golden_bytes() {
-    check_request(RequestBody::NodeInfo, "050e");
-    let limits =
-        crate::kv::Limits { key_bytes: 1, value_bytes: 2, sessions: 3, session_ttl_ms: 4, window: 5 };
-    let waits_for = Some("w".into());
-    let forgot = Some("f".into());
-    let about = NodeInfo {
-        waits_for,
-        forgot,
-        removed: vec![3],
-        revoked: vec![[7; 32]],
-        limits: Some(limits),
-        disk: DiskId([0xd3; 16]),
-    };
-    check_response(
-        Ok(ResponseBody::NodeInfo(Box::new(about))),
-        &format!("050010010177010166010301{}010102030405{}", "07".repeat(32), "d3".repeat(16)),
-    );
-}
-
-#[test]
-fn member_lists_and_admin_errors_have_their_golden_bytes() {
-    let disk = Some(DiskId([0xd3; 16]));
-    let address = Some("a:1".parse().expect("an address"));
-    let member =
-        MemberStatus { id: 3, disk, role: MemberRole::Joining, address, heard_ms: Some(4), matched: 5 };
-    let unknown = MemberStatus { id: 4, role: MemberRole::Leaving, ..MemberStatus::default() };
-    let members = Members {
-        node: 1,
-        leader: Some(1),
-        level: 2,
-        era: 0,
-        origin: [7; 32],
-        index: 9,
-        tolerates: Some(1),
-        members: vec![member, unknown],
-        waits_for: Some("w".into()),
-    };
-    let origin = "07".repeat(32);
-    let disk = "d3".repeat(16);
-    let golden = format!("05000b0101010200{origin}090101020301{disk}020103613a31010405040003000000010177");
-    check_response(Ok(ResponseBody::Members(Box::new(members))), &golden);
-    check_response(Ok(ResponseBody::Members(Box::default())), &format!("05000b{}", "00".repeat(40)));
+fn admin_responses_have_their_golden_bytes() {
     check_response(Ok(ResponseBody::Granted), "05000c");
     let disk = DiskId([0xd3; 16]);
     let address = "a".into();

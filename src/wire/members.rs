@@ -9,7 +9,9 @@
 use raftmap_storage::types::DiskId;
 use serde::{Deserialize, Serialize};
 
+use super::tagged;
 use crate::codec::deserialize_at_most;
+use crate::codec::fields::tagged_fields;
 use crate::codec::text::Text;
 use crate::kv::Limits;
 use crate::raft::membership::configuration::BAN_LIST_MAX;
@@ -53,6 +55,20 @@ pub struct Members {
     pub waits_for: Option<String>,
 }
 
+tagged_fields!(Members {
+    1 => node: u64,
+    2 => leader: Option<u64> = None,
+    3 => level: u16,
+    4 => era: u32 = 0,
+    5 => origin: [u8; 32] = [0; 32],
+    6 => index: u64,
+    7 => tolerates: Option<u32> = None,
+    #[serde(with = "tagged::per_member")]
+    8 => members: Vec<MemberStatus>,
+    #[serde(deserialize_with = "deserialize_optional_text")]
+    9 => waits_for: Option<String> = None,
+});
+
 /// What one node knows besides its [`NodeStatus`](crate::cluster::NodeStatus) and the [`Members`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -76,6 +92,19 @@ pub struct NodeInfo {
     pub disk: DiskId,
 }
 
+tagged_fields!(NodeInfo {
+    #[serde(deserialize_with = "deserialize_optional_text")]
+    1 => waits_for: Option<String> = None,
+    #[serde(deserialize_with = "deserialize_optional_text")]
+    2 => forgot: Option<String> = None,
+    #[serde(deserialize_with = "deserialize_at_most::<BAN_LIST_MAX, _, _>")]
+    3 => removed: Vec<u64> = Vec::new(),
+    #[serde(deserialize_with = "deserialize_at_most::<BAN_LIST_MAX, _, _>")]
+    4 => revoked: Vec<[u8; 32]> = Vec::new(),
+    5 => limits: Option<Limits> = None,
+    6 => disk: DiskId,
+});
+
 /// The state of one member, as part of [`Members`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -94,6 +123,15 @@ pub struct MemberStatus {
     /// The highest log index that is durable on this member, as far as the leader knows.
     pub matched: u64,
 }
+
+tagged_fields!(MemberStatus {
+    1 => id: u64,
+    2 => disk: Option<DiskId> = None,
+    3 => role: MemberRole,
+    4 => address: Option<Address> = None,
+    5 => heard_ms: Option<u64> = None,
+    6 => matched: u64 = 0,
+});
 
 /// A member's role in the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -12,14 +12,16 @@
 //! `answers` computes the response to a read from a clone of the map. The remaining modules define what a node reports about
 //! itself and its cluster.
 //!
-//! Different releases must understand each other during a rolling upgrade. Bincode identifies fields and variants by
-//! their position, so their order is part of the protocol, and a new variant goes at the end. The tests in `golden.rs`
-//! pin the bytes of every format, so that a change to a type cannot alter its encoding unnoticed.
+//! Every connection opens with the [`protocol`] number, which both sides must share. [`earlier`] recognizes the releases that
+//! had none. Hellos and reports have *tagged* fields, and may gain more. In all other messages, bincode identifies fields and
+//! variants by their position, so their order is part of the protocol. The tests in `golden.rs` pin the bytes of every
+//! format, so that a change to a type cannot alter its encoding unnoticed.
 
 pub mod addresses;
 mod answers;
 pub mod client;
 pub mod cluster;
+pub mod earlier;
 pub mod footprint;
 pub mod handshake;
 pub mod health;
@@ -28,6 +30,7 @@ pub mod members;
 mod next_stop;
 pub mod pack;
 pub mod peer;
+pub mod protocol;
 pub mod quota;
 pub mod report;
 pub mod restored;
@@ -36,6 +39,7 @@ pub mod sharing;
 pub mod software;
 mod status;
 pub mod table_report;
+mod tagged;
 pub mod turn;
 mod welcome;
 
@@ -45,6 +49,7 @@ mod golden;
 use bytes::Bytes;
 use serde::Serialize;
 
+use self::protocol::OtherRelease;
 use crate::codec::{self, CodecError};
 
 /// The frame kind of a Raft message between members ([`peer`]).
@@ -68,6 +73,9 @@ pub enum WireError {
         /// The number of bytes received.
         length: usize,
     },
+    /// The sender of a hello or a welcome has another protocol.
+    #[error("{}", .0.refusal("the other side", "this process"))]
+    OtherProtocol(OtherRelease),
     /// The message exceeds its size limit. Nothing was sent.
     #[error("cannot send a {what}: {error}")]
     Unencodable {

@@ -17,7 +17,7 @@ const TOLERANT_VOTERS_MIN: usize = 3;
 impl NodeReport {
     /// Returns why no member may stop and the remedy, if this node is ready and the leader has reported `of_leader`.
     pub(crate) fn stop_obstacle(&self, of_leader: &Members) -> Option<String> {
-        let roster = self.roster();
+        let roster = &self.roster;
         let voters_that = |is_wanted: &dyn Fn(&MemberStatus) -> bool| {
             let names = name_voters(of_leader, |id| of_leader.get(id).is_some_and(is_wanted));
             (!names.is_empty()).then(|| names.join(", "))

@@ -3,14 +3,12 @@
 //! The [quota](Quota) limits the size of the map. An operator can set the quota. Otherwise it is derived from the
 //! memory and the disks of the voters. A [`QuotaSource`] names the deciding factor, so that an error can tell the user
 //! what to enlarge.
-//!
-//! The encoding of [`Quota`] is fixed, and predates the source. The source therefore travels separately, as gauges
-//! among the node's metrics.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+
+use crate::codec::fields::tagged_fields;
 
 /// The size of the map and its *quota*: a write that would grow the map beyond the quota is refused. All sizes are
 /// bytes of keys and values, plus the overhead of each pair and each TTL.
@@ -30,6 +28,14 @@ pub struct Quota {
     #[serde(skip)]
     pub set_by: Option<QuotaSource>,
 }
+
+tagged_fields!(Quota {
+    1 => used: u64,
+    2 => limit: Option<u64> = None,
+    3 => set: Option<u64> = None,
+    4 => automatic: Option<u64> = None,
+    5 => set_by: Option<QuotaSource> = None,
+});
 
 /// What determines the quota, and so what to change for a larger one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,7 +105,7 @@ impl QuotaSource {
         Self::Merge { id, space, needed, others: Default::default() }
     }
 
-    /// Encodes the source as three gauges for a node's metrics, each as a name and a value.
+    /// Returns the source as three gauges for monitoring, each as a name and a value.
     pub(crate) fn counters(self) -> [(&'static str, u64); 3] {
         let (id, memory, space) = match self {
             Self::Setting | Self::Ttls | Self::Merge { .. } => (0, 0, 0),
@@ -108,24 +114,6 @@ impl QuotaSource {
             Self::Process { memory } => (0, memory, 0),
         };
         [(QUOTA_MEMBER_GAUGE, id), (QUOTA_MEMORY_GAUGE, memory), (QUOTA_DISK_GAUGE, space)]
-    }
-
-    /// Decodes the source from a node's metrics. Returns `None` if the node does not report the gauges.
-    #[doc(hidden)]
-    pub fn from_counters(counters: &BTreeMap<String, u64>) -> Option<Self> {
-        let id = *counters.get(QUOTA_MEMBER_GAUGE)?;
-        let memory = *counters.get(QUOTA_MEMORY_GAUGE)?;
-        let space = counters.get(QUOTA_DISK_GAUGE).copied().unwrap_or(0);
-
-        // A gauge of 0 does not apply. In particular, the id 0 names no member.
-        let source = match (id, memory, space) {
-            (_, 0, 0) => Self::Setting,
-            (0, 0, _) => Self::Disk { id: None, space },
-            (_, 0, _) => Self::Disk { id: Some(id), space },
-            (0, _, _) => Self::Process { memory },
-            _ => Self::Member { id, memory },
-        };
-        Some(source)
     }
 }
 

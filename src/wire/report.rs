@@ -1,24 +1,25 @@
 //! Everything that one node reports about itself, and whether the node is ready.
 //!
-//! A [`NodeReport`] is not a message of its own. A client assembles it from several responses:
-//!
-//! 1. The node's status, which every release provides, starts the report.
-//! 2. The responses to the *optional requests* add the parts that the node's release knows.
-//! 3. If the metrics show wrong addresses, one more request fetches them.
+//! A client gets a [`NodeReport`] with two requests. The node answers the first at once, with all but the members. A leader
+//! answers the request for the members only once it has asked them how they are.
 //!
 //! From the report and a commit index that a quorum has confirmed follows the node's [`Readiness`].
 
 use std::fmt;
 
-use super::addresses::{WRONG_ADDRESSES_GAUGE, WrongAddress};
-use super::client::{Metrics, NodeStatus, RequestBody, ResponseBody};
+use super::addresses::WrongAddress;
+use super::client::{Metrics, NodeStatus, ResponseBody};
 use super::cluster::{BootstrapState, ClusterInfo};
 use super::members::{MemberRole, Members, NodeInfo};
+use super::quota::Quota;
 use super::roster::{ListMismatch, RosterReport};
+use super::software::LoadedAuthorities;
+use super::tagged;
+use crate::codec::fields::tagged_fields;
+use crate::codec::text;
 
-/// Everything that one node reports about itself. A part is `None` if the node's release lacks it, or if it did not
-/// arrive in time.
-#[derive(Clone, Debug)]
+/// Everything that one node reports about itself. A part is `None` if it did not arrive in time.
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeReport {
     /// See [`admin::status`](crate::admin::status).
@@ -33,7 +34,36 @@ pub struct NodeReport {
     pub members: Option<Members>,
     /// The addresses at which the node did not find the expected member. The node sends no client there.
     pub wrong_addresses: Vec<WrongAddress>,
+    /// The node's release, such as `0.10.0`.
+    pub(crate) release: String,
+    /// The size of the node's map, and its quota.
+    pub(crate) quota: Quota,
+    /// What the node knows about the other members.
+    #[doc(hidden)]
+    pub roster: RosterReport,
+    /// The certificate authorities that the node has loaded. `None` for a node without a network.
+    #[doc(hidden)]
+    pub authorities: Option<LoadedAuthorities>,
 }
+
+tagged_fields!(NodeReport {
+    1 => status: NodeStatus,
+    #[serde(with = "tagged::optional")]
+    2 => cluster_info: Option<ClusterInfo> = None,
+    3 => metrics: Option<Metrics> = None,
+    #[serde(with = "tagged::optional")]
+    4 => node_info: Option<NodeInfo> = None,
+    #[serde(with = "tagged::per_member")]
+    5 => wrong_addresses: Vec<WrongAddress> = Vec::new(),
+    #[serde(with = "text")]
+    6 => release: String,
+    #[serde(with = "tagged")]
+    7 => quota: Quota,
+    #[serde(with = "tagged")]
+    8 => roster: RosterReport,
+    #[serde(with = "tagged::optional")]
+    9 => authorities: Option<LoadedAuthorities> = None,
+} unsent { members: None });
 
 /// The verdict of one of two checks:
 ///
@@ -98,39 +128,10 @@ impl fmt::Display for Readiness {
 }
 
 impl NodeReport {
-    /// The requests for the optional parts.
-    pub(crate) const OPTIONAL_REQUESTS: [RequestBody; 4] =
-        [RequestBody::Metrics, RequestBody::Members, RequestBody::NodeInfo, RequestBody::ClusterInfo];
-
-    /// Starts a report that has only the status.
-    pub(crate) fn new(status: NodeStatus) -> Self {
-        Self {
-            status,
-            cluster_info: None,
-            metrics: None,
-            node_info: None,
-            members: None,
-            wrong_addresses: Vec::new(),
-        }
-    }
-
-    /// Returns the request to send after [`Self::OPTIONAL_REQUESTS`], if the metrics show that the node knows of wrong
-    /// addresses.
-    pub(crate) fn follow_up_request(&self) -> Option<RequestBody> {
-        let metrics = self.metrics.as_ref()?;
-        let wrong_addresses = *metrics.counters.get(WRONG_ADDRESSES_GAUGE)?;
-        if wrong_addresses > 0 { Some(RequestBody::Addresses) } else { None }
-    }
-
-    /// Stores the response to an optional request or to the follow-up request. Any other response is ignored.
-    pub(crate) fn add_response(&mut self, response: ResponseBody) {
-        match response {
-            ResponseBody::Metrics(metrics) => self.metrics = Some(metrics),
-            ResponseBody::Members(members) => self.members = Some(*members),
-            ResponseBody::NodeInfo(info) => self.node_info = Some(*info),
-            ResponseBody::ClusterInfo(info) => self.cluster_info = Some(info),
-            ResponseBody::Addresses(addresses) => self.wrong_addresses = addresses.wrong,
-            _ => {}
+    /// Stores the response to the request for the members. Any other response is ignored.
+    pub(crate) fn add_members(&mut self, response: ResponseBody) {
+        if let ResponseBody::Members(members) = response {
+            self.members = Some(*members);
         }
     }
 
@@ -165,21 +166,13 @@ impl NodeReport {
     /// Returns where the cluster differs from the list of members that the node was started with. Each difference
     /// displays its remedy.
     pub fn list_mismatches(&self) -> Vec<ListMismatch> {
-        self.roster().mismatches
-    }
-
-    /// Returns what the node reports about the other members.
-    pub(crate) fn roster(&self) -> RosterReport {
-        self.metrics
-            .as_ref()
-            .map(|metrics| RosterReport::from_counters(&metrics.counters))
-            .unwrap_or_default()
+        self.roster.mismatches.clone()
     }
 
     /// Names the voters that the node does not reach, if it knows no leader and the other voters are too few to elect one.
     pub(crate) fn describe_missing_quorum(&self) -> Option<String> {
         let members = self.members.as_ref().filter(|_| self.status.leader.is_none())?;
-        let roster = self.roster();
+        let roster = &self.roster;
 
         let missing = name_voters(members, |id| roster.unreached.contains(&id));
         let voters = members.voters();
@@ -220,9 +213,8 @@ impl NodeReport {
             BootstrapState::AwaitsInit => {
                 Some("this node has no log, and waits for `init_cluster` (or `admin::init`) or for a leader")
             }
-            BootstrapState::AwaitsPeers => Some("this node has no log, and waits for its peers"),
             BootstrapState::AwaitsLeader => Some("this node waits until a leader has sent it the data"),
-            BootstrapState::Initializing | BootstrapState::HasLog => None,
+            BootstrapState::AwaitsPeers | BootstrapState::Initializing | BootstrapState::HasLog => None,
         }
     }
 
@@ -283,7 +275,18 @@ pub(super) mod tests {
         };
         let own = MemberStatus { id: 2, disk: Some(DiskId::default()), ..MemberStatus::default() };
         let members = Some(Members { members: vec![own], ..Members::default() });
-        NodeReport { members, node_info: Some(NodeInfo::default()), ..NodeReport::new(status) }
+        NodeReport {
+            status,
+            cluster_info: None,
+            metrics: None,
+            node_info: Some(NodeInfo::default()),
+            members,
+            wrong_addresses: Vec::new(),
+            release: "1.2.3".into(),
+            quota: Quota::default(),
+            roster: RosterReport::default(),
+            authorities: None,
+        }
     }
 
     #[test]

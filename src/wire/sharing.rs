@@ -4,49 +4,40 @@
 //! opens with a hello, and attaches a descriptor of the directory's `NODE` file to prove that it may read or write the
 //! map. The host answers with a welcome or a refusal. After a welcome, the guest is an ordinary client.
 //!
-//! The messages are laid out as follows, with numbers in little-endian order:
-//!
 //! ```text
-//! guest  the hello, in one message with a descriptor of NODE:
-//!        "RAFTGUES", protocol (u32), client protocol (u32), newest cluster version (u32), may host (u8),
-//!        0 (u8), and its wish for a view: the layout (u8), urgency (u8), slow reads (u32), generation (u64)
-//! host   a frame: "RAFTHOST", protocol (u32), and then
-//!        0, wall-clock TTLs (u8), restore epoch (u32), has a cluster id (u8), that id (16),    a welcome
-//!           the device and the inode of the host's directory (u64 each),
-//!           0 (u8), if it has views: their layout (u8), generation (u64), its uptime in milliseconds (u64),
-//!           and for a wish that it has granted, in one message with the view's descriptor
-//!        1, the reason as text                                                                 or a refusal
+//! guest  one message with a descriptor of NODE: HELLO_MAGIC, and a hello in the layout of all hellos
+//! host   a frame: ANSWER_MAGIC, and then
+//!        2, and a welcome in that layout; for a wish that it has granted, in one message with the view's descriptor
+//!        1, and the reason for a refusal as text
 //! both   frames with the requests and responses of the client protocol
 //! ```
 //!
-//! A frame is its length (u32), followed by a *body* of that many bytes. A later release may append fields to the hello
-//! and the welcome, so the decoders ignore trailing bytes. The two zeros tell release 0.8.0 that there is no cache of its kind.
+//! A frame is its length (u32, little-endian), followed by a *body* of that many bytes. The magics and the refusal never
+//! change, so that a guest of any release can show why a host of any other [protocol](super::protocol) refuses it.
 //!
 //! A process that wants the map to itself sends a [knock](raftmap_storage::os::socket::KNOCK) in place of a hello.
 
+use bytes::Bytes;
 use raftmap_storage::view::VIEW_LAYOUT;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::WireError;
 use super::client::{RESPONSE_BYTES_MAX, Request};
 use super::cluster::ClusterUuid;
+use super::protocol::{decode_hello, encode_hello};
+use super::{WireError, earlier, tagged};
 use crate::codec;
-use crate::raft::Version;
+use crate::codec::fields::tagged_fields;
 
-/// The first bytes of a guest's hello.
-const HELLO_MAGIC: &[u8] = b"RAFTGUES";
+/// The first bytes of a guest's hello. The zeros make a host of any release answer, and never give way to the guest.
+const HELLO_MAGIC: &[u8] = b"RAFTGUES\0\0\0\0\0\0\0\0\0\0\0\0\0";
 /// The first bytes of the body of a host's answer.
-const ANSWER_MAGIC: &[u8] = b"RAFTHOST";
-/// The byte that marks an answer as a welcome.
-const WELCOME_TAG: u8 = 0;
+const ANSWER_MAGIC: &[u8] = b"RAFTHOST\x01\0\0\0";
 /// The byte that marks an answer as a refusal.
-const REFUSAL_TAG: u8 = 1;
-/// The version of the hello, the answer and the frames.
-const SHARING_PROTOCOL: u32 = 1;
-/// The client protocol that a guest states in its hello. Hosts ignore it.
-const CLIENT_PROTOCOL: u32 = 5;
-/// The most bytes of a hello that a host reads.
-pub const HELLO_BYTES_MAX: usize = 256;
+const REFUSAL_KIND: u8 = 1;
+/// The byte that marks an answer as a welcome.
+const WELCOME_KIND: u8 = 2;
+/// The most bytes of a hello that a host reads, and of a welcome.
+pub const HELLO_BYTES_MAX: usize = 1024;
 /// The maximum size in bytes of a frame's body, in both directions. A client's own limit on a request is half this
 /// size.
 const FRAME_BODY_BYTES_MAX: usize = RESPONSE_BYTES_MAX;
@@ -57,22 +48,24 @@ pub const FRAME_HEADER_BYTES: usize = 4;
 pub const VIEW_RETIRED_ID: u64 = u64::MAX;
 
 /// How much a guest needs a [view](raftmap_storage::view).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Urgency {
     /// Not yet. This connection is for requests, and for the [notices](VIEW_RETIRED_ID) of retired views.
     #[default]
-    Later = 0,
+    Later,
     /// If its slow reads make one pay. For this urgency and the next ones, the connection ends after the welcome.
-    Counted = 1,
+    Counted,
     /// It has read, and is no short run.
-    Stayed = 2,
+    Stayed,
     /// A caller waits for one, to take a read snapshot.
-    Now = 3,
+    Now,
 }
 
 /// A guest's wish for a view.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ViewWish {
+    /// The layout of the views that the guest can read. A host with another layout offers it none.
+    pub layout: u8,
     /// How much it needs one.
     pub urgency: Urgency,
     /// Its reads since its last wish that were requests, or that may have read tables.
@@ -81,21 +74,16 @@ pub struct ViewWish {
     pub generation: u64,
 }
 
-impl ViewWish {
-    fn encode(self) -> Vec<u8> {
-        let head = [0, VIEW_LAYOUT, self.urgency as u8];
-        [&head[..], &self.slow_reads.to_le_bytes(), &self.generation.to_le_bytes()].concat()
-    }
+tagged_fields!(ViewWish {
+    1 => layout: u8,
+    2 => urgency: Urgency = Urgency::Later,
+    3 => slow_reads: u32 = 0,
+    4 => generation: u64 = 0,
+});
 
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let [0, VIEW_LAYOUT, urgency, rest @ ..] = bytes else { return None };
-        let (slow_reads, rest) = rest.split_first_chunk()?;
-        Some(Self {
-            urgency: *[Urgency::Later, Urgency::Counted, Urgency::Stayed, Urgency::Now]
-                .get(usize::from(*urgency))?,
-            slow_reads: u32::from_le_bytes(*slow_reads),
-            generation: u64::from_le_bytes(*rest.first_chunk()?),
-        })
+impl Default for ViewWish {
+    fn default() -> Self {
+        Self { layout: VIEW_LAYOUT, urgency: Urgency::Later, slow_reads: 0, generation: 0 }
     }
 }
 
@@ -108,55 +96,46 @@ pub struct HostViews {
     pub uptime_ms: u64,
 }
 
-impl HostViews {
-    fn encode(self) -> Vec<u8> {
-        [&[0, VIEW_LAYOUT][..], &self.generation.to_le_bytes(), &self.uptime_ms.to_le_bytes()].concat()
-    }
-
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let [generation, uptime_ms] = bytes.strip_prefix(&[0, VIEW_LAYOUT])?.as_chunks().0.first_chunk()?;
-        Some(Self { generation: u64::from_le_bytes(*generation), uptime_ms: u64::from_le_bytes(*uptime_ms) })
-    }
-}
+tagged_fields!(HostViews {
+    1 => generation: u64 = 0,
+    2 => uptime_ms: u64,
+});
 
 /// A guest's first message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GuestHello {
-    /// The newest cluster version, and thus format of the files, that the guest can open. A host refuses a guest that
-    /// could become the host but supports only an older version than its own.
-    pub max_version: Version,
     /// Whether the guest would become the host when the current host exits.
     pub may_host: bool,
     /// Its wish for a view, or `None` if it reads none.
     pub view: Option<ViewWish>,
 }
 
+tagged_fields!(GuestHello {
+    1 => may_host: bool = false,
+    #[serde(with = "tagged::optional")]
+    2 => view: Option<ViewWish> = None,
+});
+
 impl GuestHello {
-    /// Creates the hello of this release, for a guest that reads no view.
+    /// Creates the hello of a guest that reads no view.
     pub fn new(may_host: bool) -> Self {
-        Self { max_version: Version::NEWEST, may_host, view: None }
+        Self { may_host, view: None }
     }
 
     /// Encodes the hello.
-    pub fn encode(self) -> Vec<u8> {
-        let versions = [SHARING_PROTOCOL, CLIENT_PROTOCOL, self.max_version.0].map(u32::to_le_bytes);
-        let wish = self.view.map(ViewWish::encode).unwrap_or_default();
-        [HELLO_MAGIC, versions.as_flattened(), &[self.may_host.into()], &wish].concat()
+    pub fn encode(self) -> Result<Vec<u8>, WireError> {
+        let hello = encode_hello("hello", &self, HELLO_BYTES_MAX - HELLO_MAGIC.len())?;
+        Ok([HELLO_MAGIC, &hello].concat())
     }
 
-    /// Decodes a hello, or returns `None` if `bytes` are not a hello.
-    ///
-    /// The guest's protocol versions are ignored, so the hello of a later release is accepted too. The host's answer
-    /// tells that guest which protocol to speak.
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let rest = bytes.strip_prefix(HELLO_MAGIC)?;
-        let (_sharing_protocol, rest) = rest.split_first_chunk::<4>()?;
-        let (_client_protocol, rest) = rest.split_first_chunk::<4>()?;
-        let (max_version, rest) = rest.split_first_chunk::<4>()?;
-        let may_host = *rest.first()? != 0;
-        let view = ViewWish::decode(&rest[1..]);
+    /// Decodes a hello. Fails with [`WireError::OtherProtocol`] if the guest has another protocol.
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        if let Some(other) = earlier::sender_of_guest_hello(bytes) {
+            return Err(WireError::OtherProtocol(other));
+        }
 
-        Some(Self { max_version: Version(u32::from_le_bytes(*max_version)), may_host, view })
+        let malformed = WireError::Malformed { what: "hello", length: bytes.len() };
+        decode_hello("hello", bytes.strip_prefix(HELLO_MAGIC).ok_or(malformed)?, HELLO_BYTES_MAX)
     }
 }
 
@@ -168,73 +147,46 @@ pub struct HostWelcome {
     /// The map's cluster id, if it has one.
     pub cluster_id: Option<ClusterUuid>,
     /// The device and inode numbers of the host's directory. They reveal to a guest that it has connected through a
-    /// hard-linked copy of the directory. `None` if the host does not send them.
+    /// hard-linked copy of the directory. `None` if the host does not know them.
     pub directory: Option<[u64; 2]>,
-    /// `None` if the host has no views, or the guest reads none. Only sent with `directory`.
+    /// `None` if the host has no views, or the guest reads none.
     pub views: Option<HostViews>,
 }
+
+tagged_fields!(HostWelcome {
+    1 => era: u32 = 0,
+    2 => cluster_id: Option<ClusterUuid> = None,
+    3 => directory: Option<[u64; 2]> = None,
+    #[serde(with = "tagged::optional")]
+    4 => views: Option<HostViews> = None,
+});
 
 /// The host's answer to a hello. The error is the reason why the host refuses the guest.
 pub type HostAnswer = Result<HostWelcome, String>;
 
 /// Encodes an answer as a complete frame.
 pub fn encode_answer(answer: &HostAnswer) -> Vec<u8> {
-    let mut body = [ANSWER_MAGIC, &SHARING_PROTOCOL.to_le_bytes()].concat();
-
-    match answer {
-        Ok(HostWelcome { era, cluster_id, directory, views }) => {
-            // The second byte says that TTLs follow the clock, which a host of 0.8.0 may deny.
-            body.extend([WELCOME_TAG, 1]);
-            body.extend(era.to_le_bytes());
-            body.push(cluster_id.is_some().into());
-            body.extend(cluster_id.map_or([0; 16], ClusterUuid::to_bytes));
-            if let Some([device, inode]) = directory {
-                body.extend(device.to_le_bytes());
-                body.extend(inode.to_le_bytes());
-                body.extend(views.iter().flat_map(|views| views.encode()));
-            }
-        }
-        Err(why) => {
-            body.push(REFUSAL_TAG);
-            body.extend(why.as_bytes());
-        }
-    }
-
-    let header = (body.len() as u32).to_le_bytes();
-    [&header[..], &body[..]].concat()
-}
-
-/// Decodes the answer in a frame's body. Returns `None` if the body is malformed, or belongs to another protocol or
-/// version.
-pub fn decode_answer(body: &[u8]) -> Option<HostAnswer> {
-    let rest = body.strip_prefix(ANSWER_MAGIC)?.strip_prefix(&SHARING_PROTOCOL.to_le_bytes())?;
-
-    match rest {
-        [WELCOME_TAG, fields @ ..] => decode_welcome(fields).map(Ok),
-        [REFUSAL_TAG, why @ ..] => Some(Err(String::from_utf8_lossy(why).into())),
-        _ => None,
-    }
-}
-
-/// Decodes the fields that follow a welcome's tag. Returns `None` if they are truncated.
-fn decode_welcome(fields: &[u8]) -> Option<HostWelcome> {
-    let (_follows_clock, rest) = fields.split_first()?;
-    let (era, rest) = rest.split_first_chunk::<4>()?;
-    let (has_id, rest) = rest.split_first()?;
-    let (id, rest) = rest.split_first_chunk::<16>()?;
-
-    let (numbers, _) = rest.as_chunks::<8>();
-    let directory = match numbers {
-        [device, inode, ..] => Some([u64::from_le_bytes(*device), u64::from_le_bytes(*inode)]),
-        _ => None,
+    let encode =
+        |welcome| encode_hello("welcome", &welcome, HELLO_BYTES_MAX).map_err(|error| error.to_string());
+    let (kind, content) = match answer.clone().and_then(encode) {
+        Ok(welcome) => (WELCOME_KIND, welcome),
+        Err(why) => (REFUSAL_KIND, Bytes::from(why)),
     };
 
-    Some(HostWelcome {
-        era: u32::from_le_bytes(*era),
-        cluster_id: (*has_id != 0).then_some(ClusterUuid::from_bytes(*id)),
-        directory,
-        views: rest.get(16..).and_then(HostViews::decode),
-    })
+    let body = [ANSWER_MAGIC, &[kind], &content].concat();
+    [&(body.len() as u32).to_le_bytes()[..], &body].concat()
+}
+
+/// Decodes the answer in a frame's body. Fails with [`WireError::OtherProtocol`] if a host of another protocol has not
+/// refused the guest itself.
+pub fn decode_answer(body: &[u8]) -> Result<HostAnswer, WireError> {
+    let malformed = WireError::Malformed { what: "welcome", length: body.len() };
+    match body.strip_prefix(ANSWER_MAGIC) {
+        Some([WELCOME_KIND, welcome @ ..]) => decode_hello("welcome", welcome, HELLO_BYTES_MAX).map(Ok),
+        Some([REFUSAL_KIND, why @ ..]) => Ok(Err(String::from_utf8_lossy(why).into())),
+        Some([kind, ..]) => Err(earlier::sender_of_answer(*kind).map_or(malformed, WireError::OtherProtocol)),
+        Some([]) | None => Err(malformed),
+    }
 }
 
 /// Appends the frame of a request or a response to `frames`.
@@ -283,48 +235,6 @@ pub fn frame_length(bytes: &[u8]) -> Result<Option<usize>, WireError> {
 mod tests {
     use super::*;
     use crate::wire::client::RequestBody;
-
-    #[test]
-    fn the_hello_has_its_golden_bytes_and_may_grow() {
-        let golden = b"RAFTGUES\x01\0\0\0\x05\0\0\0\x05\0\0\0\x01";
-        let hello = GuestHello { max_version: Version::V5, may_host: true, view: None };
-        assert_eq!(hello.encode(), golden);
-        assert_eq!(GuestHello::decode(golden), Some(hello));
-        assert_eq!(GuestHello::decode(&[golden, &b"\0later"[..]].concat()), Some(hello));
-
-        let view = Some(ViewWish { urgency: Urgency::Now, slow_reads: 16, generation: 5 });
-        let with_wish = [golden, &b"\0\x01\x03\x10\0\0\0\x05\0\0\0\0\0\0\0"[..]].concat();
-        assert_eq!(GuestHello { view, ..hello }.encode(), with_wish);
-        assert_eq!(
-            GuestHello::decode(&[&with_wish, &b"later"[..]].concat()),
-            Some(GuestHello { view, ..hello })
-        );
-        assert_eq!(GuestHello::decode(&[golden, &b"\x01"[..]].concat()), Some(hello));
-        assert!((0..golden.len()).all(|length| GuestHello::decode(&golden[..length]).is_none()));
-    }
-
-    #[test]
-    fn the_answers_have_their_golden_bytes() {
-        let cluster_id = Some(ClusterUuid::from_bytes(*b"0123456789abcdef"));
-        let welcome = HostWelcome { era: 2, cluster_id, directory: None, views: None };
-        let cases: [(HostAnswer, &[u8]); 4] = [
-            (
-                Ok(HostWelcome { directory: Some([7, 9]), views: Some(HostViews { generation: 5, uptime_ms: 6 }), ..welcome }),
-                b"\x45\0\0\0RAFTHOST\x01\0\0\0\0\x01\x02\0\0\0\x010123456789abcdef\x07\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\0\x01\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0",
-            ),
-            (
-                Ok(HostWelcome { directory: Some([7, 9]), ..welcome }),
-                b"\x33\0\0\0RAFTHOST\x01\0\0\0\0\x01\x02\0\0\0\x010123456789abcdef\x07\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0",
-            ),
-            (Ok(welcome), b"\x23\0\0\0RAFTHOST\x01\0\0\0\0\x01\x02\0\0\0\x010123456789abcdef"),
-            (Err("no".into()), b"\x0f\0\0\0RAFTHOST\x01\0\0\0\x01no"),
-        ];
-        for (answer, golden) in cases {
-            assert_eq!(encode_answer(&answer), golden);
-            assert_eq!(decode_answer(&golden[FRAME_HEADER_BYTES..]), Some(answer));
-        }
-        assert_eq!(decode_answer(b"RAFTHOST\x02\0\0\0\x01no"), None);
-    }
 
     #[test]
     fn a_frame_has_its_golden_bytes_and_a_bounded_length() {

@@ -1,7 +1,7 @@
 //! A node's status and metrics, as it reports them to clients.
 //!
-//! [`NodeStatus`] has a fixed set of fields, which every release can decode. [`Metrics`] is a map from names to
-//! numbers, and can therefore grow from release to release.
+//! [`NodeStatus`] has a fixed set of fields, because programs may construct it. [`Metrics`] is a map from names to
+//! numbers, for counts and sizes. Any other new fact becomes a field of the [report](super::report).
 
 use std::collections::BTreeMap;
 
@@ -53,8 +53,7 @@ pub struct NodeStatus {
     pub no_space: bool,
 }
 
-/// A node's counters since it started, for monitoring. New values are added here by name, because the fields of
-/// [`NodeStatus`] are fixed so that every release can read them.
+/// A node's counters since it started, for monitoring.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Metrics {

@@ -7,9 +7,9 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use raftmap::kv::{Command, ReadSnapshotRequest, RequestId, SessionId};
-use raftmap::raft::Version;
 use raftmap::storage::os::socket::send_with_file;
 use raftmap::wire::client::{Query, Refusal, Request, RequestBody, ResponseBody, decode_response};
+use raftmap::wire::protocol::RELEASE;
 use raftmap::wire::sharing::{GuestHello, HostAnswer, append_frame, decode_answer};
 use support::{DEADLINE, eventually_blocking, noise};
 
@@ -25,7 +25,7 @@ impl BareGuest {
     }
 
     fn greet(&mut self, hello: GuestHello, proof: &File) -> HostAnswer {
-        send_with_file(self.0.as_fd(), &hello.encode(), proof.as_fd()).unwrap();
+        send_with_file(self.0.as_fd(), &hello.encode().unwrap(), proof.as_fd()).unwrap();
         decode_answer(&self.read_frame()).unwrap()
     }
 
@@ -92,11 +92,63 @@ fn the_host_enforces_the_rights_that_a_descriptor_proves() {
 
     let refusal = |hello, proof: &File| BareGuest::connect(dir.path()).greet(hello, proof).unwrap_err();
     assert!(refusal(GuestHello::new(false), &tempfile::tempfile().unwrap()).contains("different files"));
-    let older = GuestHello { max_version: Version::V4, ..GuestHello::new(true) };
-    assert!(refusal(older, &File::open(dir.path().join("NODE")).unwrap()).contains("too old"));
     let mut unproved = BareGuest::connect(dir.path());
-    unproved.0.write_all(&GuestHello::new(false).encode()).unwrap();
+    unproved.0.write_all(&GuestHello::new(false).encode().unwrap()).unwrap();
     assert!(decode_answer(&unproved.read_frame()).unwrap().is_err());
+}
+
+/// Sends `hello` as its bytes are, with the proof of a writer, and returns the connection and the answer's body.
+fn greet_with_bytes(dir: &Path, hello: &[u8]) -> (BareGuest, Vec<u8>) {
+    let mut guest = BareGuest::connect(dir);
+    let proof = File::options().read(true).write(true).open(dir.join("NODE")).unwrap();
+    send_with_file(guest.0.as_fd(), hello, proof.as_fd()).unwrap();
+    let answer = guest.read_frame();
+    (guest, answer)
+}
+
+const HELLO_MAGIC: &[u8] = b"RAFTGUES\0\0\0\0\0\0\0\0\0\0\0\0\0";
+
+#[test]
+fn a_guest_of_a_later_release_with_unknown_fields_and_requests_is_served() {
+    let dir = tempfile::tempdir().unwrap();
+    let host = open(dir.path());
+    host.put("key", "value").unwrap();
+
+    // It may host, reads views of the layout 99, and has the unknown field 77, also within its wish.
+    let hello = b"\x08\x060.99.0\x03\x01\x01\x01\x02\x08\x01\x02\x01\x01\x63\x4d\x01?\x4d\x03new";
+    let (mut guest, answer) = greet_with_bytes(dir.path(), &[HELLO_MAGIC, hello].concat());
+    assert_eq!(decode_answer(&answer).unwrap().unwrap().views, None);
+
+    guest.0.write_all(b"\x04\0\0\0\x07\xc8ab").unwrap();
+    let refused = decode_response(&guest.read_frame()).unwrap();
+    assert!(
+        matches!((refused.id, refused.body), (7, Err(Refusal::Unsupported { why })) if why.contains(RELEASE))
+    );
+
+    let session = guest.open_session();
+    guest.call(delete(session)).unwrap();
+    assert_eq!(host.get("key").unwrap(), None);
+}
+
+#[test]
+fn a_guest_of_another_protocol_is_refused_with_both_releases_in_the_form_that_it_shows() {
+    let dir = tempfile::tempdir().unwrap();
+    let host = open(dir.path());
+    let of_0_9 = b"RAFTGUES\x01\0\0\0\x05\0\0\0\x07\0\0\0\x01".to_vec();
+    let of_later = [HELLO_MAGIC, b"\x09\x051.2.3???"].concat();
+
+    for (hello, theirs, later) in [(of_0_9, "0.9.0", RELEASE), (of_later, "1.2.3", "1.2.3")] {
+        let (guest, answer) = greet_with_bytes(dir.path(), &hello);
+        assert_eq!(
+            String::from_utf8(answer).unwrap(),
+            format!(
+                "RAFTHOST\x01\0\0\0\x01this process runs raftmap {theirs}, and the host runs raftmap {RELEASE}, which speaks \
+                 another protocol: restart all processes that use the map with raftmap {later}"
+            )
+        );
+        guest.assert_is_disconnected();
+    }
+    host.put("key", "value").unwrap();
 }
 
 #[test]

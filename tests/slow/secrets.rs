@@ -71,9 +71,7 @@ impl Site {
         for member in &members {
             member.wait_ready().await;
             eventually("a handshake with each member", async || {
-                let counters = member.node.metrics().await.unwrap().counters;
-                counters.keys().filter(|name| name.starts_with("node_protocol_of_")).count() + 1
-                    == members.len()
+                member.node.monitor().report().await.unwrap().roster.unreached.is_empty()
             })
             .await;
         }
@@ -96,7 +94,7 @@ impl Site {
     async fn check_rotation_ends(&self, members: &[Member]) {
         for (id, member) in (1..).zip(members) {
             eventually("one trusted CA", async || {
-                !member.node.metrics().await.unwrap().counters.contains_key("node_ca_trusted_2_now")
+                member.node.monitor().report().await.unwrap().authorities.unwrap().trusted.len() == 1
             })
             .await;
             self.wait_until_accepted(id, "secret").await;

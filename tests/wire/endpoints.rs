@@ -121,6 +121,10 @@ impl ClientService for EchoService {
         if &hello[..] == b"not you" {
             return Err("you said so yourself".into());
         }
+        // A real client is refused in the words of release 0.9.0.
+        if raftmap::wire::client::ClientHello::decode(&hello).is_ok() {
+            return Err(format!("malformed client hello of {} bytes from the network", hello.len()));
+        }
         Ok((hello, Box::new(EchoSession { client, replies, held: Vec::new() })))
     }
 }

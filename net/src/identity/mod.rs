@@ -465,7 +465,3 @@ fn malformed_file_error(path: &Path, what: &'static str, why: String) -> Identit
 fn unusable_file_error(path: &Path, what: &'static str, why: String) -> IdentityError {
     IdentityError::Malformed { path: path.into(), what, why }
 }
-
-// The documentation of 0.8.0 lists this name.
-#[doc(hidden)]
-pub use self::CertifiedPeer as Certified;

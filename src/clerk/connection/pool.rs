@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ use crate::clerk::machine::servers::{ConnectFailure, ConnectFailureKind};
 use crate::wire::client::{
     ClientHello, Request, Response, ServerHistory, ServerWelcome, decode_response, encode_request,
 };
-use crate::wire::{WireError, pack};
+use crate::wire::protocol::OTHER_PROTOCOL;
+use crate::wire::{WireError, earlier, pack};
 
 /// The maximum number of clients on one connection. With more, they would wait long for each other's large values.
 const CLIENTS_PER_CONNECTION_MAX: usize = 8;
@@ -54,6 +56,7 @@ pub(in crate::clerk) struct ConnectionPool {
     open: Mutex<BTreeMap<SocketAddr, Vec<Weak<SharedConnection>>>>,
     /// For each address, the latest group that waits for a connection.
     dial_groups: Mutex<BTreeMap<SocketAddr, Weak<DialGroup>>>,
+    has_logged_other_protocol: AtomicBool,
 }
 
 impl ConnectionPool {
@@ -79,7 +82,8 @@ impl ConnectionPool {
 
         // Dial, holding the group's lock.
         let _dial_guard = locked.map_err(|_| NodeConnectError::Timeout { addr: address, timeout })?;
-        let shared = Arc::new(SharedConnection::dial(endpoint, address, timeout).await?);
+        let dialled = SharedConnection::dial(endpoint, address, timeout).await;
+        let shared = Arc::new(dialled.inspect_err(|failure| self.log_other_protocol(failure))?);
 
         // Take a slot before publishing the connection, or other clients could take them all.
         let slot = shared.take_slot(listener);
@@ -88,6 +92,13 @@ impl ConnectionPool {
             why: format!("{address} closed the connection"),
             cause: ConnectFailureKind::Refusal,
         })
+    }
+
+    /// Logs the first refusal for another protocol. A watch or a wait for a lock may retry without end, and report nothing.
+    fn log_other_protocol(&self, ConnectFailure { why, .. }: &ConnectFailure) {
+        if why.contains(OTHER_PROTOCOL) && !self.has_logged_other_protocol.swap(true, Ordering::Relaxed) {
+            tracing::warn!(why, "no connection to a node");
+        }
     }
 
     /// Joins the latest group that waits for a connection to `address`, or starts a new group.
@@ -161,12 +172,16 @@ impl SharedConnection {
 
         let slots = Arc::new(Mutex::new(SlotTable::default()));
         let replies = ResponseRouter(slots.clone());
-        let connection = endpoint.connect(address, hello, replies, timeout).await?;
-
-        ServerWelcome::check_protocol(connection.hello()).map_err(|why| ConnectFailure {
-            why: format!("{address} {why}"),
-            cause: ConnectFailureKind::Refusal,
+        let connection = endpoint.connect(address, hello, replies, timeout).await.map_err(|error| {
+            let failure = ConnectFailure::from(error);
+            match earlier::sender_of_refusal(&failure.why) {
+                Some(other) => {
+                    ConnectFailure { why: other.refusal(&address.to_string(), "this client"), ..failure }
+                }
+                None => failure,
+            }
         })?;
+
         let welcome = ServerWelcome::decode(connection.hello()).map_err(malformed)?;
         Ok(Self { connection, slots, welcome })
     }
@@ -192,7 +207,7 @@ impl PooledConnectionHandle {
         let slots = lock(&self.shared.slots);
         let ServerWelcome { era, cluster, history, .. } =
             slots.notice.as_ref().unwrap_or(&self.shared.welcome);
-        (ServerClusterInfo { era: Some(*era), cluster: *cluster }, history.clone().unwrap_or_default())
+        (ServerClusterInfo { era: Some(*era), cluster: *cluster }, history.clone())
     }
 
     /// Returns the server's first message on this connection.
@@ -281,7 +296,7 @@ impl SlotTable {
     }
 }
 
-/// The response id that nodes use for a request that they cannot decode.
+/// The response id that nodes use for a request whose own id they cannot decode.
 const UNDECODABLE_REQUEST_ID: u64 = 0;
 
 /// Receives the frames of a shared connection, and passes each response to the client that it belongs to.

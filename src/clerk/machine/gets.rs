@@ -190,6 +190,7 @@ impl ClientMachine {
                 Refusal::PermissionDenied { .. }
                 | Refusal::TooLarge { .. }
                 | Refusal::BadRequest { .. }
+                | Refusal::Damaged { .. }
                 | Refusal::AdminRequest(_),
             ) => {
                 self.get_batches.paused_until = self.now + PAUSE_AFTER_SPLIT;

@@ -76,7 +76,8 @@ impl ClientMachine {
             Refusal::Busy
             | Refusal::NoSpace
             | Refusal::NoDescriptors
-            | Refusal::Unused
+            | Refusal::Unsupported { .. }
+            | Refusal::Damaged { .. }
             | Refusal::AtQuota { .. }
             | Refusal::ShortOfSpace { .. }
             | Refusal::TooLarge { .. }

@@ -272,7 +272,8 @@ impl ClientMachine {
             // Waiting would not help, so end the call. A write in doubt must be cancelled first.
             Refusal::NoSpace
             | Refusal::NoDescriptors
-            | Refusal::Unused
+            | Refusal::Unsupported { .. }
+            | Refusal::Damaged { .. }
             | Refusal::AtQuota { .. }
             | Refusal::ShortOfSpace { .. }
             | Refusal::TooLarge { .. }

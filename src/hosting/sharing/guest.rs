@@ -28,7 +28,9 @@ use crate::clerk::connection::link::{LocalServer, SendOutcome};
 use crate::clerk::connection::shortcuts::HostShortcuts;
 use crate::clerk::connection::view::ViewCell;
 use crate::clerk::machine::ServerClusterInfo;
+use crate::wire::WireError;
 use crate::wire::client::{Query, Refusal, Request, RequestBody, Response};
+use crate::wire::protocol::OtherRelease;
 use crate::wire::sharing::{GuestHello, HostWelcome, VIEW_RETIRED_ID, append_frame, decode_answer};
 use crate::wire::turn::TransactionTurnRequest;
 
@@ -50,6 +52,9 @@ pub(super) enum JoinError {
     /// The host has refused this process. The text says why.
     #[error("its host refuses this process: {0}")]
     Refused(String),
+    /// The host has another protocol.
+    #[error("{}", .0.refusal_to_share("its host", "this process"))]
+    OtherProtocol(OtherRelease),
     /// The connection has failed for another reason, such as missing permissions.
     #[error("cannot connect to its host: {0}")]
     Io(io::Error),
@@ -101,17 +106,16 @@ impl Greeting {
             )));
         }
 
-        let hello = hello.encode();
+        let hello = hello.encode().map_err(io::Error::other)?;
         stream.socket.with(|socket| socket::send_with_file(socket.as_fd(), &hello, proof.as_fd()))?;
 
         let mut reader = FrameReader::default();
         let file = reader.wait_for_frame_with_file(&stream).await?;
-        let Some(answer) = reader.next_frame()?.and_then(decode_answer) else {
-            return Err(JoinError::Refused(
-                "it speaks another protocol: run the same release in both".into(),
-            ));
+        let welcome = match decode_answer(reader.next_frame()?.unwrap_or_default()) {
+            Ok(answer) => answer.map_err(JoinError::Refused)?,
+            Err(WireError::OtherProtocol(other)) => return Err(JoinError::OtherProtocol(other)),
+            Err(error) => return Err(JoinError::Io(io::Error::other(error))),
         };
-        let welcome = answer.map_err(JoinError::Refused)?;
 
         // A copy of the directory that is made of hard links has the original's socket, but is another map.
         let is_other_directory = welcome.directory.is_some() && welcome.directory != dir.device_and_inode();
@@ -335,7 +339,10 @@ async fn relay(
                 JoinError::NoHost | JoinError::HostLeft => {
                     format!("its host cannot be reached through `{}`: restart that process", socket::SOCKET)
                 }
-                JoinError::Silent(_) | JoinError::Refused(_) | JoinError::Io(_) => error.to_string(),
+                JoinError::Silent(_)
+                | JoinError::Refused(_)
+                | JoinError::OtherProtocol(_)
+                | JoinError::Io(_) => error.to_string(),
             };
             let why = format!("a backup needs a connection of its own to the shared map, but {why}");
             let _gone = responses.send(Response { id, body: Err(Refusal::NotServing { leader: None, why }) });

@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use raftmap_process::socket::run_on_socket_thread;
 use raftmap_storage::os::{Access, HostLock, ParentOnly, SharedDir, socket};
+use raftmap_storage::view::VIEW_LAYOUT;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
@@ -37,7 +38,6 @@ use super::holdings::{Holdings, Verdict};
 use super::listener::Listener;
 use super::stream::{FrameReader, FrameStream};
 use crate::clerk::clock::time_since_boot;
-use crate::raft::Version;
 use crate::replica::machine::{ClientId, ReplicaInput};
 use crate::server::io::clients::ResponseSink;
 use crate::server::io::inbox::InboxLane;
@@ -46,7 +46,8 @@ use crate::server::io::permissions::ClientPermissions;
 use crate::server::io::remote_client::is_response_to_read;
 use crate::server::io::serve::submit_request;
 use crate::server::io::views::Views;
-use crate::wire::client::{Refusal, Request, RequestBody, Response};
+use crate::wire::WireError;
+use crate::wire::client::{Refusal, Request, RequestBody, Response, refuse_unknown_request};
 use crate::wire::sharing::{
     GuestHello, HELLO_BYTES_MAX, HostViews, HostWelcome, Urgency, VIEW_RETIRED_ID, ViewWish, append_frame,
     decode_request, encode_answer,
@@ -69,9 +70,6 @@ const UNREAD_BYTES_MAX: usize = 4 << 20;
 /// then sent together.
 const ANSWER_BYTES_PER_SEND: usize = 64 << 10;
 
-/// How long the processes that had the map open get to connect to a new host, before it judges their releases.
-const OLD_GUESTS_WAIT: Duration = Duration::from_secs(30);
-
 /// A client id that no connection has, so the replica's responses to it are dropped.
 const NOBODY: ClientId = ClientId(u64::MAX);
 
@@ -92,8 +90,6 @@ pub(super) struct Host {
     connections_max: usize,
     /// The guests' backups and counts that are under way.
     long_reads: Arc<LongReads>,
-    /// Each guest of an earlier release holds a clone.
-    old_guests: Arc<()>,
     /// Whether the directory's locks last as long as this process, without which a view could be outdated.
     is_plainly_local: OnceLock<bool>,
 }
@@ -116,7 +112,6 @@ impl Host {
             reader_places: Semaphore::new(readers),
             connections_max: writers + 2 * readers,
             long_reads: Arc::default(),
-            old_guests: Arc::default(),
             is_plainly_local: OnceLock::new(),
         })
     }
@@ -141,22 +136,6 @@ impl Host {
         }
     }
 
-    /// Lets the map rise to the newest cluster version once no process of an earlier release is a guest. Never returns.
-    pub(super) async fn allow_newest_version(&self) {
-        while self.cluster_version() < Version::NEWEST {
-            tokio::time::sleep(OLD_GUESTS_WAIT).await;
-            if Arc::strong_count(&self.old_guests) == 1 {
-                let _stopping = self.node.inbox.push(InboxLane::Internal, ReplicaInput::AllowNewestVersion);
-                break;
-            }
-        }
-        std::future::pending().await
-    }
-
-    fn cluster_version(&self) -> Version {
-        self.node.admission().map_or(Version::NEWEST, |admission| admission.cluster_version())
-    }
-
     /// Gives the guests' backups and counts a moment to finish before this host closes. See [`long_reads`].
     pub(super) async fn wait_for_long_reads(&self) {
         self.long_reads.wait_for_end().await;
@@ -173,8 +152,8 @@ impl Host {
             Err(why) => return stream.send(&encode_answer(&Err(why))),
         };
 
-        let _holds_version_back = (hello.max_version < Version::NEWEST).then(|| self.old_guests.clone());
-        let views = self.node.views.get().filter(|views| hello.view.is_some() && views.may_have_view());
+        let can_read_views = hello.view.is_some_and(|wish| wish.layout == VIEW_LAYOUT);
+        let views = self.node.views.get().filter(|views| can_read_views && views.may_have_view());
         let views = views.filter(|_| *self.is_plainly_local.get_or_init(|| self.dir.is_plainly_local()));
         if let Some(wish) = hello.view.filter(|wish| wish.urgency != Urgency::Later) {
             return self.grant(&stream, views, wish).await;
@@ -230,13 +209,6 @@ impl Host {
         let access =
             self.dir.check_proof(proof.as_fd()).ok_or("the two processes see different files `NODE`")?;
 
-        // A guest that may take over must understand everything that this host may write.
-        if hello.may_host && hello.max_version < self.cluster_version() {
-            return Err(
-                "this process is too old to take over: upgrade it, or use `OpenOptions::guest`".into()
-            );
-        }
-
         // A guest that may write takes a shared lock on the file `LOCK`. A host that was alone still holds that lock
         // (`presence`) exclusively, and must first downgrade it.
         if access == Access::Write
@@ -281,8 +253,19 @@ async fn receive_hello(stream: &FrameStream) -> io::Result<(GuestHello, Option<P
     let (length, proof) =
         stream.socket.read(|socket| socket::receive_with_file(socket.as_fd(), &mut bytes)).await?;
 
-    let hello = bytes.get(..length).and_then(GuestHello::decode).ok_or(io::ErrorKind::InvalidData)?;
+    let hello =
+        accept_hello(stream, bytes.get(..length).unwrap_or_default()).ok_or(io::ErrorKind::InvalidData)?;
     Ok((hello, proof))
+}
+
+/// Decodes the first `message` on `stream` as a hello. Returns `None` if it is none, and also tells a guest of another
+/// protocol why.
+pub(super) fn accept_hello(stream: &FrameStream, message: &[u8]) -> Option<GuestHello> {
+    let decoded = GuestHello::decode(message);
+    if let Err(WireError::OtherProtocol(other)) = &decoded {
+        stream.send(&encode_answer(&Err(other.refusal_to_share("this process", "the host"))));
+    }
+    decoded.ok()
 }
 
 /// The state of one guest. The connection's task and the replica share it, and the replica sends its responses through
@@ -394,8 +377,13 @@ impl GuestConnection {
                 && lock(&self.guest.holdings).is_below_request_limit()
                 && let Some(frame) = reader.next_frame()?
             {
-                let request = decode_request(frame).map_err(io::Error::other)?;
-                self.serve(request, frame.len(), &mut answers)?;
+                match decode_request(frame) {
+                    Ok(request) => self.serve(request, frame.len(), &mut answers)?,
+                    Err(error) => {
+                        let refusal = refuse_unknown_request(frame).ok_or_else(|| io::Error::other(error))?;
+                        self.guest.append_response(&mut answers, &refusal);
+                    }
+                }
                 tokio::task::coop::consume_budget().await;
             }
 

@@ -111,6 +111,8 @@ pub(super) struct SharingProcess {
     known_host: Option<u32>,
     /// Why this process's latest takeover has failed. `None` if none has failed since a host last welcomed the process.
     failed_takeover: Option<String>,
+    /// The refusal by a host that was logged last.
+    logged_refusal: Option<String>,
 }
 
 /// A running node, together with the socket and the locks that make this process the host.
@@ -173,6 +175,7 @@ impl SharingProcess {
             presence: None,
             known_host: None,
             failed_takeover: None,
+            logged_refusal: None,
         }
     }
 
@@ -283,7 +286,11 @@ impl SharingProcess {
             JoinError::Io(error) => error.kind() == io::ErrorKind::PermissionDenied,
             JoinError::Silent(_) => true,
             JoinError::NoHost | JoinError::HostLeft | JoinError::Refused(_) => false,
+            // The host may be about to exit for an upgrade.
+            JoinError::OtherProtocol(_) => false,
         };
+        self.log_new_refusal(&error);
+
         // An `Obstacle` turns the failure into an explanation for the user.
         let obstacle = Obstacle { dir: &self.dir, path: &self.path, role: self.succession.role(), error };
         if is_final && !self.succession.has_joined() {
@@ -304,6 +311,19 @@ impl SharingProcess {
 
         let _cut_short_by_a_close = tokio::time::timeout(pause, self.wait_for_ending()).await;
         Ok(())
+    }
+
+    /// Logs that a host has refused this process, unless it did so last time too. The process may wait for long.
+    fn log_new_refusal(&mut self, error: &JoinError) {
+        if !matches!(error, JoinError::Refused(_) | JoinError::OtherProtocol(_)) {
+            return;
+        }
+
+        let why = error.to_string();
+        if self.logged_refusal.as_ref() != Some(&why) {
+            tracing::warn!(dir = %self.path.display(), why, "cannot join a shared map");
+            self.logged_refusal = Some(why);
+        }
     }
 
     /// Returns whether the owner and the permissions of the map's files allow this process to host. If the map does not
@@ -644,7 +664,6 @@ impl SharingProcess {
         // outlast this `select!`.
         let ending = tokio::select! {
             () = host.accept_guests(&seat.listener, &mut guests) => None,
-            () = host.allow_newest_version() => None,
             _ = node.stop_reason() => None,
             ending = open_and_wait => Some(ending),
         };

@@ -10,7 +10,8 @@
 //!
 //! | who connects | what the stand-in does |
 //! |---|---|
-//! | a process that may host, of any release | gives way; the command becomes its guest |
+//! | a process that may host | gives way; the command becomes its guest |
+//! | a process of another protocol | refuses it |
 //! | a process that sends [`KNOCK`], because it waits to open the map unshared | gives way; the command waits |
 //! | any other guest | ends the connection, as if there were no host |
 
@@ -25,6 +26,7 @@ use raftmap_process::{ParentOnly, without_forks};
 use raftmap_storage::os::socket::KNOCK;
 use tokio::task::JoinSet;
 
+use super::host::accept_hello;
 use super::listener::Listener;
 use super::seat::Seat;
 use super::stream::FrameStream;
@@ -35,7 +37,7 @@ use crate::replica::machine::ReplicaInput;
 use crate::replica::stop::StopReason;
 use crate::server::running::RunningNode;
 use crate::wire::client::Request;
-use crate::wire::sharing::{GuestHello, HELLO_BYTES_MAX};
+use crate::wire::sharing::HELLO_BYTES_MAX;
 
 /// The most connections whose first message is awaited at once. Further connections wait in the socket's backlog.
 const CALLERS_MAX: usize = 16;
@@ -57,7 +59,7 @@ pub(super) struct WaitingProgram {
     /// Whether the program opens the map unshared. The command must then also release its lock on the file `LOCK`.
     pub(super) needs_map_alone: bool,
     /// The program's connection. The program waits while it is open, and tries the locks as soon as it is closed.
-    _connection: AsyncSocket<UnixStream>,
+    _connection: FrameStream,
 }
 
 /// Why a stand-in has ended. If both fields are `None`, the command has left.
@@ -199,6 +201,7 @@ async fn identify_caller(socket: AsyncSocket<UnixStream>) -> Option<WaitingProgr
     let message = bytes.get(..length)?;
 
     let needs_map_alone = message == KNOCK;
-    let may_host = GuestHello::decode(message).is_some_and(|hello| hello.may_host);
-    (needs_map_alone || may_host).then_some(WaitingProgram { needs_map_alone, _connection: socket })
+    let stream = FrameStream::new(socket);
+    let may_host = accept_hello(&stream, message).is_some_and(|hello| hello.may_host);
+    (needs_map_alone || may_host).then_some(WaitingProgram { needs_map_alone, _connection: stream })
 }

@@ -108,7 +108,7 @@ impl ViewFetcher {
 
             patience_in_reads = (2 * patience_in_reads).min(SLOW_READS_MAX);
             let slow_reads = self.cell.take_slow_reads(patience_in_reads);
-            let fetch = self.fetch(ViewWish { urgency, slow_reads, generation });
+            let fetch = self.fetch(ViewWish { urgency, slow_reads, generation, ..ViewWish::default() });
             match tokio::time::timeout(ANSWER_WAIT, fetch).await {
                 Ok(Ok(Some(fetched))) => generation = fetched,
                 Ok(Ok(None)) | Err(_) => {}

@@ -102,13 +102,13 @@ impl Monitor {
     /// # Errors
     /// The node has stopped, or [`Error::Busy`]: too many requests are queued.
     pub async fn report(&self) -> Result<NodeReport> {
-        let mut report = NodeReport::new(self.status().await?);
-        for request_body in NodeReport::OPTIONAL_REQUESTS {
-            report.add_response(self.request(request_body).await?);
-        }
-        if let Some(request_body) = report.follow_up_request() {
-            report.add_response(self.request(request_body).await?);
-        }
+        let mut report = match self.request(RequestBody::Report).await? {
+            ResponseBody::Report(report) => *report,
+            other => {
+                return Err(Error::Protocol(format!("unexpected response to a report request: {other:?}")));
+            }
+        };
+        report.add_members(self.request(RequestBody::Members).await?);
         Ok(report)
     }
 

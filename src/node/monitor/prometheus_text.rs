@@ -34,7 +34,7 @@ pub(super) fn encode_prometheus_text(
     let mut all = MetricFamilies::default();
     add_identity_metrics(&mut all, report, &metrics, &members, expects_peers);
     add_raft_metrics(&mut all, status, &metrics, &members);
-    add_peer_metrics(&mut all, &members, status.last.0, &report.roster().unreached);
+    add_peer_metrics(&mut all, &members, status.last.0, &report.roster.unreached);
     add_address_metrics(&mut all, report, &members);
     add_map_metrics(&mut all, status, &metrics);
     add_disk_metrics(&mut all, status, &metrics);

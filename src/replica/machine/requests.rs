@@ -78,6 +78,7 @@ impl Replica {
             | RequestBody::ClusterInfo
             | RequestBody::Quota
             | RequestBody::Addresses
+            | RequestBody::Report
             | RequestBody::Init(_)
             | RequestBody::AdminRequest(_) => None,
         }
@@ -147,6 +148,7 @@ impl Replica {
             // Reports.
             Members => self.handle_members_request(requester, effects),
             Status => requester.reply(Ok(ResponseBody::Status(Box::new(self.status()))), effects),
+            Report => requester.reply(Ok(ResponseBody::Report(Box::new(self.report(effects)))), effects),
             Metrics => requester.reply(Ok(ResponseBody::Metrics(self.metrics(effects))), effects),
             Quota => requester.reply(Ok(ResponseBody::Quota(self.quota())), effects),
             NodeInfo => requester.reply(Ok(ResponseBody::NodeInfo(self.node_info(effects).into())), effects),

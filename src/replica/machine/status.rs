@@ -1,10 +1,11 @@
 //! Reports this node's state to operators and monitoring.
 //!
-//! There are three reports, each the response to a client request:
+//! There are four reports, each the response to a client request:
 //!
 //! - [`Replica::status`] gives the Raft state, and the sizes of the log and the map.
 //! - [`Replica::node_info`] says what the node is waiting for, if it is not ready.
 //! - [`Replica::metrics`] lists all counters and gauges by name.
+//! - [`Replica::report`] has those three, and all else that the node can tell at once.
 //!
 //! Nothing in this module affects the replica's decisions.
 
@@ -13,14 +14,14 @@ use crate::raft::{FollowerLogRegression, Raft, RoleKind};
 use crate::replica::disk::DiskState;
 use crate::replica::membership::Membership;
 use crate::replica::tables;
-use crate::wire::addresses::WRONG_ADDRESSES_GAUGE;
 use crate::wire::client::{Metrics, NodeStatus, Query, RequestBody, SETTLED_CLUSTER_VERSION_COUNTER};
 use crate::wire::footprint::{
     DISK_FREE_GAUGE, DISK_LACKS_INODES_GAUGE, DISK_SHORT_GAUGE, MEMORY_LIMIT_GAUGE, TableStatus,
 };
 use crate::wire::members::NodeInfo;
+use crate::wire::protocol::RELEASE;
 use crate::wire::quota::QuotaSource;
-use crate::wire::software::peer_protocol_gauge;
+use crate::wire::report::NodeReport;
 use crate::wire::turn::TransactionTurnRequest;
 
 /// Counts of events since the start, for metrics only.
@@ -259,7 +260,7 @@ impl Replica {
             ("node_asked_read", self.counters.reads + effects.lent_map_read_count()),
             ("node_asked_watch", self.counters.watches),
             ("node_asked_other", self.counters.other_requests),
-            (WRONG_ADDRESSES_GAUGE, self.membership.wrong_addresses().len() as u64),
+            ("node_wrong_addresses_now", self.membership.wrong_addresses().len() as u64),
             ("raft_regressions", self.counters.regressions),
             ("map_followers_now", self.watches.len() as u64),
             ("map_lives_now", self.map.keys_with_ttl_count() as u64),
@@ -280,17 +281,23 @@ impl Replica {
             .chain(self.tables.damaged_table_gauges(&self.map))
             .chain(self.stall_gauges())
             .chain(self.write_latencies.stage_counters());
-        let mut metrics: Metrics =
-            own.chain(self.log_stats.counters.named()).chain(effects.counters()).collect();
+        own.chain(self.log_stats.counters.named()).chain(effects.counters()).collect()
+    }
 
-        let protocols = self.membership.known_peer_protocols(&self.raft);
-        metrics
-            .counters
-            .extend(protocols.map(|(id, protocol)| (peer_protocol_gauge(id.0), protocol.0.into())));
-        metrics.counters.extend(effects.loaded_authorities().counters());
-        let roster = self.membership.roster_report(&self.raft, &self.impaired_members(effects));
-        metrics.counters.extend(roster.counters());
-        metrics
+    /// Returns this node's report, without the members.
+    pub(super) fn report(&self, effects: &impl ReplicaEnvironment) -> NodeReport {
+        NodeReport {
+            status: self.status(),
+            cluster_info: Some(self.membership.cluster_info(&self.raft)),
+            metrics: Some(self.metrics(effects)),
+            node_info: Some(self.node_info(effects)),
+            members: None,
+            wrong_addresses: self.membership.address_report().wrong,
+            release: RELEASE.into(),
+            quota: self.quota(),
+            roster: self.membership.roster_report(&self.raft, &self.impaired_members(effects)),
+            authorities: Some(effects.loaded_authorities()).filter(|loaded| !loaded.trusted.is_empty()),
+        }
     }
 }
 

@@ -95,7 +95,7 @@ impl TableDamage {
 
     /// Returns a refusal with that description.
     pub fn refusal(&self, effect: &str) -> Refusal {
-        Refusal::for_damage(&self.with_salvage_advice(effect))
+        Refusal::Damaged { why: self.with_salvage_advice(effect) }
     }
 
     /// Returns the refusal for a call that needs the damaged block.

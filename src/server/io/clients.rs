@@ -28,11 +28,6 @@ pub trait ResponseSink: Send + Sync {
     /// Tells the client that the replica has ended, and whether the replica has answered every request that reached its
     /// inbox. The default does nothing, because a remote client learns of the end from its connection.
     fn notify_node_stopped(&self, _has_answered_all: bool) {}
-
-    /// Returns whether the client speaks an older protocol than this build. Only a remote client tells.
-    fn is_old(&self) -> bool {
-        false
-    }
 }
 
 /// The connected clients. Their number is bounded by the connections that the network layer accepts.
@@ -60,7 +55,10 @@ fn refusal_counter_name(refusal: &Refusal) -> &'static str {
         | Refusal::AtQuota { set_by: QuotaSource::Merge { .. }, .. } => "node_refused_no_space",
         Refusal::AtQuota { .. } => "node_refused_quota",
         Refusal::NotAllowed | Refusal::PermissionDenied { .. } => "node_refused_not_allowed",
-        Refusal::TooLarge { .. } | Refusal::BadRequest { .. } | Refusal::Unused => "node_refused_invalid",
+        Refusal::TooLarge { .. }
+        | Refusal::BadRequest { .. }
+        | Refusal::Unsupported { .. }
+        | Refusal::Damaged { .. } => "node_refused_invalid",
         Refusal::SessionExpired | Refusal::SessionTableFull => "node_refused_session",
         Refusal::Lost => "node_refused_lost",
         Refusal::Stopping => "node_refused_stopping",
@@ -149,11 +147,6 @@ impl ConnectedClients {
         {
             *refusal = Refusal::Leaderless { why };
         }
-    }
-
-    /// Returns the number of [old](ResponseSink::is_old) clients.
-    pub fn old_count(&self) -> u64 {
-        lock(&self.connected).values().filter(|sink| sink.is_old()).count() as u64
     }
 
     /// Returns the number of refusals by the name of their metric. The kinds that alerts look for are listed even while

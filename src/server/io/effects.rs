@@ -47,12 +47,12 @@ use crate::server::io::log_threads::LogWriterHandle;
 use crate::server::io::memory;
 use crate::server::io::node_state::{SharedNodeState, lock};
 use crate::server::io::snapshot::receive::{SnapshotProgressGauge, SnapshotReceiveProgress};
-use crate::wire::client::OLD_CLIENTS_GAUGE;
 use crate::wire::client::Response;
 use crate::wire::footprint::RESIDENT_MEMORY_GAUGE;
 use crate::wire::handshake::PeerNote;
 use crate::wire::hello::MemberHello;
 use crate::wire::members::NodeInfo;
+use crate::wire::protocol::PROTOCOL;
 use crate::wire::software::LoadedAuthorities;
 
 /// The free bytes below which a disk that copies on write counts as full. An overwrite also takes blocks of metadata.
@@ -361,9 +361,7 @@ impl<F: Fs> MeasurementEffects for ProductionEffects<F> {
         counters.extend([
             ("node_release", build_version_as_number()),
             ("node_boot", self.hello.boot),
-            // The newest protocol version that this node supports.
-            ("node_speaks", self.hello.protocol_max.0.into()),
-            (OLD_CLIENTS_GAUGE, self.shared.clients.old_count()),
+            ("node_speaks", PROTOCOL.into()),
             // The progress of an incoming snapshot, which "fills" the node.
             ("node_filled_bytes_now", received_bytes),
             ("node_fill_bytes_now", total_bytes),

@@ -141,13 +141,13 @@ impl SharedNodeState {
     }
 
     /// Returns what this node, which has the id `node`, now tells a client about itself.
-    pub fn welcome(&self, node: NodeId, timing: ServerTiming, with_history: bool) -> ServerWelcome {
+    pub fn welcome(&self, node: NodeId, timing: ServerTiming) -> ServerWelcome {
         let admission = self.admission();
         let admission = admission.as_deref();
-        let history = with_history.then(|| ServerHistory {
+        let history = ServerHistory {
             restored_from: admission.and_then(PeerAdmission::restored_from_cluster_id),
             leaderships: lock(&self.leaderships).clone(),
-        });
+        };
 
         let era = admission.and_then(PeerAdmission::restore_epoch).unwrap_or(0);
         ServerWelcome { node, era, cluster: admission.and_then(PeerAdmission::cluster_id), timing, history }

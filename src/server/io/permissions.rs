@@ -84,7 +84,7 @@ impl ClientPermissions {
             RequestBody::AdminRequest(AdminRequest::Join(joiner)) => is_own_id(joiner.incarnation.id),
             RequestBody::Members | RequestBody::NodeInfo | RequestBody::ClusterInfo => true,
             // The processes that share the member ask it for its state.
-            RequestBody::Status | RequestBody::Metrics => is_own_id(server),
+            RequestBody::Status | RequestBody::Metrics | RequestBody::Report => is_own_id(server),
             _ => false,
         })
     }
@@ -144,6 +144,7 @@ impl ClientPermissions {
             | RequestBody::ClusterInfo
             | RequestBody::Quota
             | RequestBody::Addresses
+            | RequestBody::Report
             | RequestBody::Members => Ok(()),
         }
     }

@@ -1,13 +1,12 @@
 //! Sends responses to a client that is connected over the network.
 //!
-//! Small responses share a frame, called a *pack*, if the client has shown that it understands packs. All other
-//! responses get a frame each.
+//! Small responses share a frame, called a *pack*. All other responses get a frame each.
 //!
 //! A client checks that it keeps talking to the same cluster and history. The *welcome*, the node's first message on a
 //! connection, carries the cluster id and the leaderships. Once the node learns its id or commits an entry of a new
 //! leader, it sends a *notice* ahead of the next response.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use raftmap_net::{ReplySender, SendError};
@@ -16,9 +15,7 @@ use raftmap_storage::types::NodeId;
 use super::clients::ResponseSink;
 use crate::kv::ReadSnapshotResponse;
 use crate::server::io::node_state::{SharedNodeState, lock};
-use crate::wire::client::{
-    ClientHello, Refusal, Response, ResponseBody, ServerTiming, ServerWelcome, encode_response,
-};
+use crate::wire::client::{Refusal, Response, ResponseBody, ServerTiming, ServerWelcome, encode_response};
 use crate::wire::pack;
 
 /// The initial capacity in bytes of the buffer in which each response is encoded for a pack.
@@ -30,10 +27,6 @@ pub(super) struct RemoteSink {
     pub(super) notifier: ClusterNotifier,
     /// `None` if the client's certificate is not a node's.
     pub(super) removal: Option<RemovalCheck>,
-    /// Whether the client speaks an older protocol than this build.
-    pub(super) is_old: bool,
-    /// Whether the client has sent a pack, and so can read packs too.
-    pub(super) accepts_packs: AtomicBool,
 }
 
 /// Tells whether the node whose certificate a client has was removed from the cluster.
@@ -76,15 +69,14 @@ pub(super) struct ClusterNotifier {
 }
 
 impl ClusterNotifier {
-    /// Returns the notifier for a client that has sent `hello` to `node`, and that client's welcome.
+    /// Returns the notifier for a client of `node`, and that client's welcome.
     pub(super) fn new(
         shared: Arc<SharedNodeState>,
-        hello: ClientHello,
         node: NodeId,
         timing: ServerTiming,
     ) -> (Self, ServerWelcome) {
         let revision = AtomicU64::new(shared.welcome_revision());
-        let welcome = shared.welcome(node, timing, hello.takes_history());
+        let welcome = shared.welcome(node, timing);
         (Self { shared, last_sent: Mutex::new(welcome.clone()), revision }, welcome)
     }
 
@@ -97,7 +89,7 @@ impl ClusterNotifier {
 
         let mut last_sent = lock(&self.last_sent);
         let revision = self.shared.welcome_revision();
-        let welcome = self.shared.welcome(last_sent.node, last_sent.timing, last_sent.history.is_some());
+        let welcome = self.shared.welcome(last_sent.node, last_sent.timing);
         if welcome != *last_sent {
             let Ok(notice) = welcome.encode_notice() else { return };
             replies.send(&[notice]);
@@ -108,16 +100,11 @@ impl ClusterNotifier {
 }
 
 impl ResponseSink for RemoteSink {
-    fn is_old(&self) -> bool {
-        self.is_old
-    }
-
     fn reply(&self, response: Response) {
         self.reply_all(&mut std::iter::once(response));
     }
 
     fn reply_all(&self, responses: &mut dyn Iterator<Item = Response>) {
-        let accepts_packs = self.accepts_packs.load(Ordering::Relaxed);
         let mut packed = Vec::with_capacity(PACKED_RESPONSE_BUFFER_BYTES);
         for mut response in responses {
             self.notifier.send_notice_if_changed(&self.replies);
@@ -128,9 +115,8 @@ impl ResponseSink for RemoteSink {
             }
 
             // A response that is not sent in a pack gets a frame of its own.
-            let is_packed = accepts_packs
-                && response.fits_in_packed_frame()
-                && pack::try_encode_packed(&response, &mut packed);
+            let is_packed =
+                response.fits_in_packed_frame() && pack::try_encode_packed(&response, &mut packed);
             let is_sent =
                 is_packed && self.replies.try_send_packed(pack::PACKED_FRAME_PREFIX, &packed).is_ok();
             if !is_sent {
@@ -202,6 +188,7 @@ pub(crate) fn is_response_to_read(response: &Response) -> bool {
             | ResponseBody::ClusterInfo(_)
             | ResponseBody::Quota(_)
             | ResponseBody::Addresses(_)
+            | ResponseBody::Report(_)
             | ResponseBody::Queued
             | ResponseBody::Granted,
         )

@@ -8,7 +8,6 @@
 //! 4. The replica's response goes back through the connection's `RemoteSink`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use raftmap_net::{
@@ -29,6 +28,7 @@ use crate::replica::machine::{ClientId, ReplicaInput};
 use crate::server::io::node_state::SharedNodeState;
 use crate::wire::client::{
     ClientHello, Refusal, Request, RequestBody, Response, ServerTiming, decode_request,
+    refuse_unknown_request,
 };
 use crate::wire::{WireError, pack};
 
@@ -63,18 +63,18 @@ impl ClientService for ClientAcceptor {
         hello: Bytes,
         replies: ReplySender,
     ) -> Result<(Bytes, Box<dyn ClientSession>), String> {
-        let hello = ClientHello::decode(&hello).map_err(|error| error.to_string())?;
-        hello.check_protocol()?;
+        let ClientHello {} = ClientHello::decode(&hello).map_err(|error| match error {
+            WireError::OtherProtocol(other) => other.refusal("the client", &format!("node {}", self.node)),
+            error => error.to_string(),
+        })?;
 
-        let (notifier, welcome) = ClusterNotifier::new(self.shared.clone(), hello, self.node, self.timing);
+        let (notifier, welcome) = ClusterNotifier::new(self.shared.clone(), self.node, self.timing);
         let response = welcome.encode().map_err(|error| error.to_string())?;
         let removal = match client.name.role {
             CertificateRole::Node(id) => Some(RemovalCheck::new(self.shared.clone(), NodeId(id))),
             CertificateRole::Client(_) => None,
         };
-        let is_old = hello.protocol_max < ClientHello::CURRENT.protocol_max;
-        let accepts_packs = AtomicBool::new(false);
-        let replies = Arc::new(RemoteSink { replies, notifier, removal, is_old, accepts_packs });
+        let replies = Arc::new(RemoteSink { replies, notifier, removal });
 
         let connection = RequestHandler {
             client: self.shared.clients.add(replies.clone()),
@@ -133,8 +133,6 @@ impl ClientSession for RequestHandler {
             return self.decode_and_serve(Ok(&payload));
         };
 
-        // A client that sends packs can also read them.
-        self.replies.accepts_packs.store(true, Ordering::Relaxed);
         for message in messages {
             self.decode_and_serve(message);
         }
@@ -144,14 +142,15 @@ impl ClientSession for RequestHandler {
 impl RequestHandler {
     /// Decodes one request, and queues or refuses it.
     fn decode_and_serve(&self, message: Result<&[u8], WireError>) {
-        let length = message.as_ref().map_or(0, |message| message.len());
+        let bytes = *message.as_ref().unwrap_or(&&[][..]);
         match message.and_then(decode_request) {
-            Ok(request) => self.authorize_and_submit(request, length),
+            Ok(request) => self.authorize_and_submit(request, bytes.len()),
             Err(error) => {
-                // The request's id is unknown, so the refusal gets id 0.
+                // If not even the request's id can be read, the refusal gets id 0.
                 tracing::debug!(%error, "a request was refused");
                 let body = Err(Refusal::BadRequest { what: error.to_string() });
-                self.shared.clients.reply(self.client, Response { id: 0, body });
+                let response = refuse_unknown_request(bytes).unwrap_or(Response { id: 0, body });
+                self.shared.clients.reply(self.client, response);
             }
         }
     }

@@ -136,17 +136,13 @@ fn has_failed_socket(base: &BaseDir) -> bool {
 }
 
 /// Fails with `ENOTSUP` if the file system keeps the socket of a dead host, as the shared folders of a virtual machine may.
-///
-/// A host may then go on without the file. It must not on a local disk, where guests of release 0.8.0 trust their cache of an earlier host until the file changes.
+/// A host may then go on without the file.
 fn check_old_socket_is_gone(base: &BaseDir) -> io::Result<()> {
     let is_left = match statat(base.fd(), SOCKET, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(found) => FileType::from_raw_mode(found.st_mode) == FileType::Socket,
         Err(error) => error == Errno::NOTSUP,
     };
-    if is_left && !mounts::is_plainly_local(&*base.open_dir(Path::new("."))?) {
-        return Err(Errno::NOTSUP.into());
-    }
-    Ok(())
+    if is_left { Err(Errno::NOTSUP.into()) } else { Ok(()) }
 }
 
 /// Sends [`KNOCK`] to the directory's host, if it has one. `dir` is the directory's path relative to `base`, and

@@ -4,6 +4,7 @@ Three machines with four web workers each count under load, and go through every
 on when a member is ready, a process has ended, or more requests have been served. Only takeovers are timed.
 """
 
+import json
 import os
 import shutil
 import signal
@@ -128,11 +129,11 @@ class Team:
 
     def have_all_rotated(self, trusted):
         """Returns whether each member trusts that many authorities, and has its certificate from the newest."""
-        for metrics in (server.get("metrics") for server in self.servers.values()):
-            newest = metrics.get(f"node_ca_trusted_{trusted}_now")
-            if metrics["node_ca_issuer_now"] != newest or f"node_ca_trusted_{trusted + 1}_now" in metrics:
-                return False
-        return True
+        servers = ",".join(member_list(self.servers).values())
+        status = [self.command, "status", "--json", "--servers", servers, "--identity", self.secret]
+        nodes = json.loads(subprocess.run(status, check=False, capture_output=True).stdout)["nodes"]
+        loaded = [node.get("ca") for node in nodes]
+        return all(ca and len(ca["trusted"]) == trusted and ca["issuer"] == ca["trusted"][-1] for ca in loaded)
 
     def check_health(self):
         for server in self.servers.values():

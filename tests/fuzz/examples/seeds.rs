@@ -20,6 +20,9 @@ use raftmap::wire::client::{
 };
 use raftmap::wire::hello::MemberHello;
 use raftmap::wire::peer::{self, ENTRIES_PER_MESSAGE_MAX, SnapshotAnnouncement};
+use raftmap::wire::sharing::{
+    FRAME_HEADER_BYTES, GuestHello, HostViews, HostWelcome, ViewWish, encode_answer,
+};
 use raftmap_net::frame::header;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
@@ -194,8 +197,14 @@ fn messages() {
     save("message", "hello", &[&[2], &hello.encode().unwrap()]);
     save("message", "client_hello", &[&[3], &ClientHello::CURRENT.encode().unwrap()]);
     let timing = ServerTiming { heartbeat_ms: 10, election_min_ms: 50 };
-    let welcome = ServerWelcome { node: NodeId(7), era: 0, cluster: None, timing, history: None };
+    let welcome =
+        ServerWelcome { node: NodeId(7), era: 0, cluster: None, timing, history: Default::default() };
     save("message", "server_hello", &[&[4], &welcome.encode().unwrap()]);
+    let guest = GuestHello { may_host: true, view: Some(ViewWish::default()) };
+    save("message", "guest_hello", &[&[13], &guest.encode().unwrap()]);
+    let views = Some(HostViews { generation: 5, uptime_ms: 6 });
+    let answer = encode_answer(&Ok(HostWelcome { era: 2, cluster_id: None, directory: Some([7, 9]), views }));
+    save("message", "host_welcome", &[&[13], &answer[FRAME_HEADER_BYTES..]]);
     save("message", "limits", &[&[7], &Limits::default().encode().unwrap()]);
     let limits = Bytes::from(Limits::default().encode().unwrap());
     let bootstrap = entry::BootstrapEntry { cluster: ClusterId([1; 16]), voters: membership.voters, limits };

@@ -1,5 +1,5 @@
 //! All messages of members and clients, and their forms in the log. Decoding any bytes causes no panic and takes bounded memory.
-//! A decoded message is within its limits, and encodes to the same bytes. Conversely, every generated message round-trips.
+//! A decoded message is within its limits, and encodes to the same message. Conversely, every generated message round-trips.
 
 use std::fmt::Debug;
 
@@ -20,6 +20,7 @@ use raftmap::wire::handshake::{Handshake, PeerNote};
 use raftmap::wire::hello::MemberHello;
 use raftmap::wire::pack;
 use raftmap::wire::peer::{self, ENTRIES_PER_MESSAGE_MAX, SnapshotAnnouncement};
+use raftmap::wire::sharing::{FRAME_HEADER_BYTES, GuestHello, HostAnswer, decode_answer, encode_answer};
 use raftmap_storage::types::{DiskId, Index, NodeId, Position, SnapshotId, StaticMembership, Term};
 
 use crate::input::Input;
@@ -32,6 +33,10 @@ const ANNOUNCED_MAX: usize = 2_885;
 /// while the `Vec` of steps is reallocated.
 const TRANSACTION: usize = 120;
 
+/// The heap bytes allowed for each byte of tagged fields. An empty field of 2 bytes takes 40 in memory, and three times that
+/// while the `Vec` of fields is reallocated.
+const FIELDS: usize = 60;
+
 /// Input: the kind of message, then its bytes. From kind 128 on, the bytes drive a generator of valid messages instead.
 pub(crate) fn message(data: &[u8]) {
     let Some((&kind, bytes)) = data.split_first() else { return };
@@ -41,8 +46,16 @@ pub(crate) fn message(data: &[u8]) {
         10 => check(bytes, 2, PeerNote::decode, PeerNote::encode, |_| ()),
         11 => state_file(bytes),
         12 => packed(bytes),
+        13 => sharing(bytes),
         _ => read(kind % 10, bytes),
     }
+}
+
+/// Decodes `bytes` as a guest's hello, and as its host's answer.
+fn sharing(bytes: &[u8]) {
+    check_non_canonical(bytes, FIELDS, GuestHello::decode, |hello| hello.encode().map(Bytes::from), |_| ());
+    let encode = |answer: &HostAnswer| Ok(Bytes::from(encode_answer(answer)).slice(FRAME_HEADER_BYTES..));
+    check_non_canonical(bytes, FIELDS, decode_answer, encode, |_| ());
 }
 
 /// Splits a packed frame with this `content`. The messages must cover all of the content, unless the last result is an error.
@@ -70,9 +83,9 @@ fn read(kind: u8, bytes: &[u8]) {
                 assert!(MemberHello::decode(bytes).is_err(), "a handshake has an extension");
             });
         }
-        3 => check(bytes, 2, ClientHello::decode, ClientHello::encode, |_| ()),
+        3 => check_non_canonical(bytes, FIELDS, ClientHello::decode, ClientHello::encode, |_| ()),
         4 => {
-            check_non_canonical(bytes, 2, ServerWelcome::decode, ServerWelcome::encode, |_| ());
+            check_non_canonical(bytes, FIELDS, ServerWelcome::decode, ServerWelcome::encode, |_| ());
             if let Some(notice) = ServerWelcome::decode_notice(bytes) {
                 assert!(decode_response(bytes).is_err(), "a notice is no response");
                 assert_eq!(
@@ -153,7 +166,7 @@ fn state_file(content: &[u8]) {
     }
 }
 
-/// Requests and responses are neither stored nor hashed, so non-canonical varints are accepted.
+/// Requests, responses and hellos are neither stored nor hashed, so non-canonical varints and unknown fields are accepted.
 fn check_non_canonical<T: Debug + PartialEq>(
     bytes: &[u8],
     factor: usize,
@@ -252,11 +265,7 @@ fn check_generated_message(input: &mut Input<'_>) {
     match input.below(8) {
         0..=2 => assert_round_trip(&client_messages::request(input), encode_request, decode_request),
         3..=4 => assert_round_trip(&client_messages::response(input), encode_response, decode_response),
-        5 => {
-            let (protocol_min, protocol_max) = (input.number() as u32, input.number() as u32);
-            let hello = ClientHello { protocol_min, protocol_max };
-            assert_round_trip(&hello, ClientHello::encode, ClientHello::decode);
-        }
+        5 => assert_round_trip(&ClientHello::CURRENT, ClientHello::encode, ClientHello::decode),
         6 => {
             let timing =
                 ServerTiming { heartbeat_ms: input.number() as u32, election_min_ms: input.number() as u32 };
@@ -265,10 +274,10 @@ fn check_generated_message(input: &mut Input<'_>) {
                 era: input.number() as u32,
                 cluster: None,
                 timing,
-                history: (input.below(2) == 1).then(|| ServerHistory {
+                history: ServerHistory {
                     restored_from: None,
                     leaderships: [Leadership { first: Index(input.number()), id: input.number() }].into(),
-                }),
+                },
             };
             assert_round_trip(&welcome, ServerWelcome::encode, ServerWelcome::decode);
         }

@@ -10,6 +10,7 @@ use raftmap::results::Command;
 use raftmap::wire::client::{
     ClientHello, Refusal, Request, RequestBody, ResponseBody, ServerWelcome, decode_response, encode_request,
 };
+use raftmap::wire::pack::split_packed_client_frame;
 use raftmap::{Condition, Transacted, Transaction};
 use support::{Cluster, DEADLINE, eventually, within_deadline};
 use tokio::runtime::Handle;
@@ -21,7 +22,11 @@ struct ReplyForwarder(mpsc::UnboundedSender<Bytes>);
 
 impl ReplyHandler for ReplyForwarder {
     fn reply(&mut self, payload: Bytes) {
-        if ServerWelcome::decode_notice(&payload).is_none() {
+        if let Some(messages) = split_packed_client_frame(&payload) {
+            for message in messages {
+                let _gone = self.0.send(payload.slice_ref(message.unwrap()));
+            }
+        } else if ServerWelcome::decode_notice(&payload).is_none() {
             let _gone = self.0.send(payload);
         }
     }

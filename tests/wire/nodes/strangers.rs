@@ -9,8 +9,10 @@ use raftmap::kv::{Command, Keys, RequestId, Scan, SessionId, Write};
 use raftmap::net::frame::{Frame, FrameDecoder};
 use raftmap::net::{TransportLimits, identity};
 use raftmap::wire::client::{
-    ClientHello, Query, Refusal, Request, RequestBody, Response, decode_response, encode_request,
+    ClientHello, Query, Refusal, Request, RequestBody, Response, ServerWelcome, decode_response,
+    encode_request,
 };
+use raftmap::wire::pack::split_packed_client_frame;
 use raftmap::{Clerk, ConnectOptions};
 use support::{DEADLINE, eventually};
 
@@ -225,11 +227,19 @@ async fn read_responses(mut recv: RecvStream, count: usize) -> Option<Vec<Respon
         let chunk = recv.read_chunk(65_536, true).await.ok()??;
         decoder.extend(&chunk.bytes);
         while let Some(Frame { kind, payload }) = decoder.next().expect("sound") {
-            answers.extend((kind != HELLO).then(|| decode_response(&payload).expect("sound")));
+            if kind == HELLO || ServerWelcome::decode_notice(&payload).is_some() {
+                continue;
+            }
+            let messages = split_packed_client_frame(&payload).map_or(vec![Ok(&payload[..])], Vec::from_iter);
+            answers.extend(
+                messages.into_iter().map(|message| message.and_then(decode_response).expect("sound")),
+            );
         }
     }
     Some(answers)
 }
+
+const UNKNOWN_REQUEST: &str = "does not know this request";
 
 /// Malformed bytes that a client may send after its hello, each with the expected close reason.
 fn malformed_requests() -> Vec<(&'static str, Vec<u8>)> {
@@ -246,13 +256,13 @@ fn malformed_requests() -> Vec<(&'static str, Vec<u8>)> {
     huge[8..12].copy_from_slice(&u32::MAX.to_le_bytes());
     vec![
         ("4294967295 bytes", huge),
-        ("malformed request", claim(252, u64::from(u32::MAX))),
-        ("malformed request", claim(253, 1 << 32)),
-        ("malformed request", claim(253, 1 << 63)),
-        ("malformed request", claim(253, u64::MAX)),
-        ("malformed request", frame(REQUEST, &[5, 5, 0])),
-        ("malformed request", frame(REQUEST, &[5])),
-        ("malformed request", frame(REQUEST, &[7; 100_000])),
+        (UNKNOWN_REQUEST, claim(252, u64::from(u32::MAX))),
+        (UNKNOWN_REQUEST, claim(253, 1 << 32)),
+        (UNKNOWN_REQUEST, claim(253, 1 << 63)),
+        (UNKNOWN_REQUEST, claim(253, u64::MAX)),
+        (UNKNOWN_REQUEST, frame(REQUEST, &[5, 5, 0])),
+        (UNKNOWN_REQUEST, frame(REQUEST, &[5])),
+        (UNKNOWN_REQUEST, frame(REQUEST, &[7; 100_000])),
         ("checksum", flipped),
         ("kind", frame(HELLO, b"again")),
     ]
@@ -268,7 +278,7 @@ fn malformed_requests_get_an_error_and_affect_no_other_client() {
                 let before = arena.stats(leader).malformed;
                 let (mut send, recv) = open_stream_with_hello(connection).await?;
                 let _closed_or_not = send.write_all(&bytes).await;
-                if expected == "malformed request" {
+                if expected == UNKNOWN_REQUEST {
                     let answer = format!("{:?}", read_responses(recv, 1).await?);
                     assert!(answer.contains(expected), "{answer}");
                     assert_eq!(arena.stats(leader).malformed, before, "{answer}");

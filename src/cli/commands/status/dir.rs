@@ -69,8 +69,6 @@ pub(super) async fn run(args: &StatusArgs, dir: &Path, style: OutputStyle) -> Cl
 
     let object = || {
         let mut object = status_json(std::slice::from_ref(&row));
-        // A private map has no use for the newest cluster version.
-        object["version_held_by"] = json!([]);
         object["hosted"] = map.is_hosted.into();
         object["host_pid"] = json!(pid);
         object

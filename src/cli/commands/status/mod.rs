@@ -39,11 +39,11 @@ use crate::cli::terminal::wording::with_flag_names;
 const STATUS_HELP: &str = "\
 One row per server, including unreachable servers and members that have moved to a new address. `lag` is the number of entries \
 in the leader's log that are not yet on this node's disk, and `free` is the space left on that disk. The lines below the table show how many more voters may fail without \
-stopping writes, and what a membership change is waiting for; `raftmap member list` has details. Further lines show who holds the cluster \
-version back, and each node's release and loaded CAs. A CA is named by the first 8 digits of its key's fingerprint.
+stopping writes, and what a membership change is waiting for; `raftmap member list` has details. Further lines show \
+each node's release and loaded CAs. A CA is named by the first 8 digits of its key's fingerprint.
 
 Members whose map is larger than their memory get a second table. `memory` is resident, and holds the latest `changes` and the block \
-`cache`; `TTLs` take memory only until data of cluster version 4 has risen. Merges give `superseded` bytes back, so `spare` counts them with the free space. Hits, cold reads and merges \
+`cache`. Merges give `superseded` bytes back, so `spare` counts them with the free space. Hits, cold reads and merges \
 are counted since the member's start. `scrub` is how much of the tables the current search for damage has read.
 
 Exit codes: 0 at least one server responded, 1 the servers have different cluster ids, 2 no usable identity, 4 no server \
@@ -75,7 +75,6 @@ With --json, these fields are worth an alert:
   `used_bytes` nears `quota_bytes`: writes will be refused at the quota
 
 So are these fields of each node:
-  `advises_join`: the node runs release 0.8.0, and could bootstrap a second cluster. Upgrade it
   `forgot` is not null: the node quarantined its data directory at startup. Check its disk
   `waits_for` persists: the node is no member yet, was restored and waits for an address, its handshakes fail, or it cannot apply writes
   `disk_short`, `no_space`: the disk is nearly full, or full
@@ -85,8 +84,7 @@ So are these fields of each node:
 every write
 
 With --json, these fields describe a node:
-  `bootstrap_state` is not `has_log`: the node `awaits_init`, `awaits_leader` or is `initializing`. Only release 0.8.0 \
-`awaits_peers`
+  `bootstrap_state` is not `has_log`: the node `awaits_init`, `awaits_leader` or is `initializing`.
   `seat` is `waiting` or `filling`: its data directory is empty, or it is installing a snapshot
   `seat` is `retired` or `out`: it was replaced or is no member, and will stop. Members are `voter`, `learner`, `joining` or \
 `leaving`
@@ -98,7 +96,7 @@ Without a leader, `used_bytes` is from the node that has applied the most, which
 `tables` have the fields of the library's `MemoryStatus` and `TableStatus`. `removed` lists the ids that need `member allow`, \
 and `revoked` the refused keys. These names in JSON, among its `counters` and in files are unusual:
   `level`: the cluster version as clients see it: 2 also at later versions. `cluster_version` is the true one
-  `speaks`, `era`: protocol version, restore epoch
+  `speaks`, `era`: protocol number, restore epoch
   `disk`, `boot`: disk id, number of starts from this data directory
   `seat`: the incarnation's role in the cluster configuration
   `filling`, `filled_bytes`, `fill_bytes`: installing a snapshot, bytes received, total bytes

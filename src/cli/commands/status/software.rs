@@ -1,33 +1,12 @@
 //! The lines of `raftmap status` that show how far an upgrade or a CA rotation has come.
 //!
-//! Both end with a step that is hard to undo, and an operator reads these lines before it:
-//!
-//! - The *cluster version* is the set of features that all members have agreed on. It rises by itself once every member
-//!   is up and supports a later version, and never falls. A member that prevents the rise *holds it back*.
-//! - During a *rotation*, nodes trust both the old and the new certificate authority (CA). The old CA may be dropped
-//!   only when every node has a certificate from the new one.
+//! During a *rotation*, nodes trust both the old and the new certificate authority (CA). The old CA may be dropped only
+//! when every node has a certificate from the new one, and an operator reads these lines before that step.
 //!
 //! The input is one [`NodeStatusRow`] for each server that was asked. Its `answer` is an error if the server was
 //! silent.
 
-use raftmap::admin::cluster_status::{
-    LoadedAuthorities, NodeStatusRow, VersionHolder, newest_members, row_of_member, version_holders,
-};
-
-/// Returns the line that says which members hold the cluster version back, and below it the remedy. Returns `None` if
-/// no member is known to do so.
-pub(super) fn version_holder_line(rows: &[NodeStatusRow]) -> Option<String> {
-    let holders = version_holders(rows)?;
-    if holders.is_empty() {
-        return None;
-    }
-
-    let holders = holders.iter().map(|VersionHolder { id, why }| format!("node {id} {why}"));
-    Some(format!(
-        "the cluster version is held back: {}\nit rises once all members are up, and support the newest protocol",
-        Vec::from_iter(holders).join("; ")
-    ))
-}
+use raftmap::admin::cluster_status::{LoadedAuthorities, NodeStatusRow, newest_members, row_of_member};
 
 /// Returns the lines with the release and the CAs of each node, including members that did not answer. Nodes that agree
 /// share a line, so that a difference stands out. A line begins like `nodes 1, 2: release …`.
@@ -52,12 +31,12 @@ pub(super) fn release_and_ca_lines(rows: &[NodeStatusRow]) -> Vec<String> {
 
 /// Formats the release and the CAs of the node in `row`.
 fn describe_node(row: &NodeStatusRow) -> String {
-    let authorities = row.authorities().map_or("CAs not reported".into(), describe_authorities);
-    format!("release {}; {authorities}", row.software_release())
+    let authorities = row.authorities.as_ref().map_or("CAs not reported".into(), describe_authorities);
+    format!("release {}; {authorities}", row.release.as_deref().unwrap_or("unknown"))
 }
 
 /// Formats which CA issued a node's certificate, which CAs the node trusts, and which nodes its rotation waits for.
-fn describe_authorities(LoadedAuthorities { issuer, trusted, waits_for, .. }: LoadedAuthorities) -> String {
+fn describe_authorities(LoadedAuthorities { issuer, trusted, waits_for, .. }: &LoadedAuthorities) -> String {
     let issuer = issuer.map_or("?".into(), |id| id.to_string());
     let trusted = Vec::from_iter(trusted.iter().map(ToString::to_string)).join(" and ");
     let loaded = format!("certificate from CA {issuer}, trusts {trusted}");
@@ -67,7 +46,7 @@ fn describe_authorities(LoadedAuthorities { issuer, trusted, waits_for, .. }: Lo
     }
     format!(
         "{loaded}; the rotation waits for {} to load the new secret or certificate",
-        list_nodes(&waits_for)
+        list_nodes(waits_for)
     )
 }
 

@@ -3,6 +3,7 @@
 use raftmap::admin::cluster_status::find_leader;
 use raftmap::cluster::{ClusterInfo, ClusterUuid, MemberRole, NodeInfo, NodeStatus};
 use raftmap::storage::types::{DiskId, Index, NodeId, Term};
+use raftmap::wire::software::{AuthorityId, LoadedAuthorities};
 use serde_json::json;
 
 use super::*;
@@ -199,16 +200,16 @@ fn status_shows_a_node_as_retired_if_another_disk_id_holds_its_vote() {
     }
 }
 
-fn info(id: Option<u8>, state: &str, advises_join: bool) -> Option<ClusterInfo> {
+fn info(id: Option<u8>, state: &str) -> Option<ClusterInfo> {
     let (disk, id) = (DiskId([1; 16]), id.map(|byte| ClusterUuid::from_bytes([byte; 16])));
-    let info = json!({ "node": 1, "disk": disk, "cluster_id": id, "state": state, "advises_join": advises_join, "is_learner": false });
+    let info = json!({ "node": 1, "disk": disk, "cluster_id": id, "state": state, "advises_join": false, "is_learner": false });
     Some(serde_json::from_value(info).unwrap())
 }
 
 #[test]
 fn status_reports_servers_with_different_cluster_ids_as_unhealthy() {
     let (mut rows, one) = (rows(), "01".repeat(16));
-    rows[0].info = info(Some(1), "HasLog", false);
+    rows[0].info = info(Some(1), "HasLog");
     assert!(
         format_status_table(&rows).ends_with(&format!("\ncluster id {one}")),
         "{}",
@@ -218,7 +219,7 @@ fn status_reports_servers_with_different_cluster_ids_as_unhealthy() {
         (status_exit_code(&rows), &status_json(&rows)["cluster_id"]),
         (CliExitCode::Done, &json!(one))
     );
-    rows[1].info = info(Some(2), "HasLog", false);
+    rows[1].info = info(Some(2), "HasLog");
     assert!(format_status_table(&rows).contains("2 different clusters"), "{}", format_status_table(&rows));
     assert_eq!((status_exit_code(&rows), &status_json(&rows)["cluster_id"]), (CliExitCode::No, &Value::Null));
     assert_eq!(status_json(&rows)["cluster_ids"], json!([one, "02".repeat(16)]));
@@ -227,10 +228,10 @@ fn status_reports_servers_with_different_cluster_ids_as_unhealthy() {
 #[test]
 fn status_shows_each_nodes_bootstrap_state() {
     let mut rows = rows();
-    (rows[0].info, rows[1].info) = (info(Some(1), "HasLog", true), info(None, "AwaitsInit", false));
+    (rows[0].info, rows[1].info) = (info(Some(1), "HasLog"), info(None, "AwaitsInit"));
     let (table, nodes) = (format_status_table(&rows), status_json(&rows)["nodes"].take());
     assert!(table.contains("7002: has no log, and waits for raftmap init"), "{table}");
-    assert!(nodes[0]["advises_join"] == true && nodes[1]["bootstrap_state"] == "awaits_init", "{nodes}");
+    assert!(nodes[0]["advises_join"] == false && nodes[1]["bootstrap_state"] == "awaits_init", "{nodes}");
 }
 
 #[test]
@@ -242,52 +243,21 @@ fn the_status_json_has_the_leader_lag_counters_and_reachability() {
     assert_eq!(object["nodes"][2]["reachable"], false);
 }
 
-/// Rows of nodes 1 and 2 and of node 3, which is down, at cluster version 4.
-fn rows_at_version_4(counters: [&[(&str, u64)]; 2]) -> Vec<NodeStatusRow> {
-    let mut rows = rows();
-    for (id, heard_ms) in [(1, 0), (2, 10), (3, 9_000)] {
-        let mut member = raftmap::cluster::MemberStatus::default();
-        (member.id, member.heard_ms) = (id, Some(heard_ms));
-        rows[0].members.members.push(member);
-    }
-    (rows[0].members.level, rows[0].members.tolerates) = (2, Some(0));
-    for (row, counters) in rows.iter_mut().zip(counters) {
-        let counters = counters.iter().chain(&[("raft_cluster_version", 4)]);
-        row.counters = counters.map(|(name, count)| ((*name).into(), *count)).collect();
-    }
-    rows
-}
-
-#[test]
-fn status_names_every_member_that_holds_the_cluster_version_back() {
-    let new = [("node_release", 6_000), ("node_speaks", 5), ("node_protocol_of_2_now", 4)];
-    let mut rows = rows_at_version_4([&new, &[("node_release", 4_000), ("node_speaks", 4)]]);
-    let check = |rows: &[NodeStatusRow], holders: &str| {
-        let table = format_status_table(rows);
-        assert!(table.contains(&format!("held back: {holders}\n")), "{table}");
-        assert!(table.contains("support the newest protocol"), "{table}");
-    };
-    check(&rows, "node 2 runs release 0.4.0 with protocol 4; node 3 is down");
-    assert_eq!(status_json(&rows)["version_held_by"][1], json!({ "id": 3, "why": "is down" }));
-
-    rows[0].counters.insert("node_protocol_of_3_now".into(), 4);
-    check(&rows[..1], "node 2 runs with protocol 4; node 3 is down, and last ran with protocol 4");
-
-    rows[0].counters.insert("raft_cluster_version".into(), 7);
-    assert!(!format_status_table(&rows).contains("back"), "{}", format_status_table(&rows));
-    assert_eq!(status_json(&rows)["version_held_by"], json!([]));
-}
-
 #[test]
 fn status_shows_the_release_and_the_cas_of_each_member_or_that_they_are_unknown() {
-    let rotating = [
-        ("node_release", 6_000),
-        ("node_ca_issuer_now", 0xb),
-        ("node_ca_trusted_1_now", 0xa),
-        ("node_ca_trusted_2_now", 0xb),
-        ("node_ca_waits_for_2_now", 1),
-    ];
-    let rows = rows_at_version_4([&rotating, &[("node_release", 5_000)]]);
+    let mut rows = rows();
+    for id in 1..=3 {
+        let mut member = raftmap::cluster::MemberStatus::default();
+        member.id = id;
+        rows[0].members.members.push(member);
+    }
+    let [old, new] =
+        [0xa, 0xb].map(|id| AuthorityId::of_key(std::array::from_fn(|at| if at == 3 { id } else { 0 })));
+    let mut rotating = LoadedAuthorities::default();
+    (rotating.issuer, rotating.trusted, rotating.waits_for) = (Some(new), vec![old, new], vec![2]);
+    rows[0].authorities = Some(rotating);
+    (rows[0].release, rows[1].release) = (Some("0.6.0".into()), Some("0.5.0".into()));
+
     let table = format_status_table(&rows);
     for line in [
         "node 1: release 0.6.0; certificate from CA 0000000b, trusts 0000000a and 0000000b; the rotation waits for node 2",

@@ -61,7 +61,6 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
 
     // The cluster version, the members' software, and any change of membership.
     lines.extend(cluster_version_line(rows, members));
-    lines.extend(software::version_holder_line(rows));
     lines.extend(software::release_and_ca_lines(rows));
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
 
