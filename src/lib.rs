@@ -167,6 +167,8 @@ pub mod kv;
 #[doc(hidden)]
 pub mod lines;
 #[doc(hidden)]
+pub mod migrate;
+#[doc(hidden)]
 pub mod node;
 #[doc(hidden)]
 pub mod raft;

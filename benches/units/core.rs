@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use divan::Bencher;
-use raftmap::raft::Version;
 use raftmap::raft::entry::{BootstrapEntry, command_payload};
 use raftmap::raft::{EvictedEntries, EvictedReadError, Incarnation, PersistedRaftState, Raft, RaftConfig};
 use raftmap::storage::types::{
@@ -27,7 +26,7 @@ fn committed(bencher: Bencher<'_, '_>, entries: usize) {
     while members.0.iter().any(Raft::is_in_startup_check) {
         members.0.iter_mut().filter(|member| member.is_in_startup_check()).for_each(Raft::tick);
     }
-    while members.0[0].configuration().cluster_version.is_outdated() {
+    while members.0[0].configuration().is_static() {
         members.0[0].tick();
         members.settle();
     }
@@ -103,7 +102,6 @@ fn config(id: u64) -> RaftConfig {
         start: raftmap::raft::NodeRunId::default(),
         id: NodeId(id),
         disk: DISK,
-        max_protocol: Version::NEWEST,
         addresses: BTreeMap::new(),
         tick_ms: 10,
         election_ticks: (25, 50),

@@ -67,7 +67,7 @@ impl SourceCluster {
 
         // From cluster version 2 on, the id is part of the configuration, as the start of its `origin`. Before that,
         // the leader may report it.
-        let id = if members.cluster_version().has_dynamic_membership() {
+        let id = if members.has_disk_ids() {
             Some(ClusterUuid::from_origin(&members.origin))
         } else {
             clerk.reported_cluster_id().await?
@@ -426,7 +426,6 @@ mod tests {
             let member = Member { disk: DiskId([1; 16]), role: Role::Voter, address: "a:1".parse().ok() };
             let members = [(NodeId(1), member)].into();
             Configuration {
-                cluster_version: crate::raft::Version::V2,
                 origin: id.concat_with_parent_id(None),
                 members,
                 ..Configuration::from_bootstrap_voters(&[].into())

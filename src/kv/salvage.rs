@@ -49,12 +49,7 @@ impl StateMachine {
     /// Returns a map with this map's sessions, time and position, and with the pairs and TTLs of `table`.
     pub(crate) fn with_records_of(&self, table: Table, counts: &RecordCounts) -> Self {
         let index = self.applied.index.0;
-        let ttls = Ttls {
-            count: counts.ttls,
-            key_bytes: counts.ttl_key_bytes,
-            in_tables_since: Some(index),
-            ..Ttls::default()
-        };
+        let ttls = Ttls { count: counts.ttls, key_bytes: counts.ttl_key_bytes, ..Ttls::default() };
         let mut pairs = PairStore {
             length: counts.pairs,
             internal_length: counts.internal_pairs,

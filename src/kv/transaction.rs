@@ -34,7 +34,7 @@ pub const CONDITIONS_MAX: usize = 4_096;
 /// The maximum number of steps in one transaction. The key that a push creates holds the step's index in three
 /// hexadecimal digits, which cannot express more.
 pub const STEPS_MAX: usize = 4_096;
-/// The maximum number of conditions and steps together before cluster version 5. A transaction with more is *wide*.
+/// The most rows that a load puts into one transaction.
 pub const NARROW_TRANSACTION_PARTS_MAX: usize = 1_024;
 /// The maximum number of pairs that one condition counts, and that all steps of a transaction clear in total.
 pub const PAIRS_COUNTED_OR_CLEARED_MAX: u32 = 1_024;

@@ -7,7 +7,6 @@
 //!
 //! - The core has no clock. Its [driver](crate::raft) reports time in *ticks* of a fixed length.
 //! - The *bootstrap entry* is the first entry of the log, which names the voters until a configuration follows.
-//! - The *cluster version* says which features the log may use: see [`Version`].
 //! - The *tail* is the newest part of the log, whose payloads are in memory. Of older entries, only the term and the
 //!   length are.
 //! - An entry with several writes occupies one log index for each.
@@ -19,7 +18,6 @@ use raftmap_storage::types::{
     DiskId, Entry, EntryMeta, HardState, Index, NodeId, Position, SnapshotId, StaticMembership,
 };
 
-use super::Version;
 use super::entry::{self, VOTERS_MAX};
 use super::history::leaderships::{Leadership, Leaderships};
 use super::membership::configuration::{Address, Configuration};
@@ -39,8 +37,6 @@ pub struct RaftConfig {
     /// Identifies this run of the node, so that peers can tell it from earlier runs and from a copy of its data
     /// directory.
     pub start: NodeRunId,
-    /// The newest protocol version that this node supports, from [`Version::OLDEST_RUNNING`] on.
-    pub max_protocol: Version,
     /// The addresses that the node was given, its own among them, for the first configuration of a log.
     pub addresses: BTreeMap<NodeId, Address>,
     /// The length of a tick in milliseconds, for converting between ticks and real time.

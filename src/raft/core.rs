@@ -14,8 +14,7 @@
 //!
 //! - A member is known by its [`Incarnation`].
 //! - The *bootstrap entry* is the first entry of the log, which holds the cluster's name and limits.
-//! - The *cluster version* says which features the log may use. In a stored log of version 1, the members are those of
-//!   the bootstrap entry, and are known only by node id.
+//! - The members of a *static* configuration are those of the bootstrap entry, and are known only by node id.
 //! - During joint consensus, the new voters are *incoming* and the old voters are *outgoing*.
 //! - A *hello* is the handshake that opens a connection between two nodes.
 //! - A map is *damaged* if its files are corrupt although the log is intact. A snapshot from the leader repairs it.
@@ -32,7 +31,6 @@ use raftmap_storage::types::{
     DiskId, Entry, HardState, Index, NodeId, Position, SnapshotId, SnapshotMark, Term,
 };
 
-use super::Version;
 use super::config::{PersistedRaftState, RaftConfig};
 use super::disk::DurabilityTracker;
 use super::entry::{self, EntryKind};
@@ -101,7 +99,7 @@ pub(super) struct RaftCore {
     pub(super) hellos: BTreeMap<NodeId, PeerHandshakeInfo>,
     /// The state of the [startup check](super::startup_check), which detects stale data directories.
     pub(super) greetings: StartupCheckState,
-    /// The cluster id that this node, as leader, keeps when it raises a log of version 1. With `None`, the leader draws
+    /// The cluster id that this node, as leader, keeps when it replaces a static configuration. With `None`, the leader draws
     /// a random id.
     pub(super) cluster_id: Option<ClusterUuid>,
     /// The members with which an operator's `init` request founds a new cluster, while they are being added. The leader
@@ -130,8 +128,6 @@ pub(super) struct RaftCore {
 pub(super) struct PeerHandshakeInfo {
     /// The id of the peer's data directory.
     pub(super) disk: DiskId,
-    /// The newest protocol version that the peer supports.
-    pub(super) max_protocol: Version,
     /// The address from which the peer is connected.
     pub(super) address: SocketAddr,
     /// Whether the peer declines leadership, which means that it transfers leadership whenever it is elected.
@@ -221,7 +217,7 @@ impl RaftCore {
         if self.hard_state.vote != Some(candidate.id) {
             return false;
         }
-        self.configuration().cluster_version.has_static_membership() || self.voted_for == Some(candidate)
+        self.configuration().is_static() || self.voted_for == Some(candidate)
     }
 
     /// Returns whether this node alone is a quorum.
@@ -313,18 +309,12 @@ impl RaftCore {
 
     /// Records the hello of a peer that has connected from `address`. The hello of a new peer is ignored once
     /// [`MEMBERS_MAX`] peers are known.
-    pub(super) fn record_hello(
-        &mut self,
-        incarnation: Incarnation,
-        max_protocol: Version,
-        address: SocketAddr,
-    ) {
+    pub(super) fn record_hello(&mut self, incarnation: Incarnation, address: SocketAddr) {
         if self.hellos.len() < MEMBERS_MAX || self.hellos.contains_key(&incarnation.id) {
             self.hellos.insert(
                 incarnation.id,
                 PeerHandshakeInfo {
                     disk: incarnation.disk,
-                    max_protocol,
                     address,
                     no_lead: false,
                     shared_through: Index(0),
@@ -349,7 +339,6 @@ impl RaftCore {
         let before = Configuration::from_bootstrap_voters(&[id].into());
         let address = self.config.addresses.get(&id).cloned();
         let first = Configuration {
-            cluster_version: self.config.max_protocol,
             origin: cluster_id.concat_with_parent_id(None),
             members: [(id, Member { disk: self.config.disk, role: Role::Voter, address })].into(),
             ..before.clone()

@@ -10,7 +10,7 @@
 //! | 2    | bootstrap     | [`BootstrapEntry`]; only at index 1                                                  |
 //! | 3    | configuration | [`Configuration`](super::membership::configuration::Configuration): the new members  |
 //! | 4    | span          | its number of indexes less one (1 to 255), then a command for each, opaque to Raft   |
-//! | 5    | named no-op   | the random id of the leadership that it begins, 7 bytes; from cluster version 6 on   |
+//! | 5    | named no-op   | the random id of the leadership that it begins, 7 bytes   |
 //! | 6..  | reserved      | refused, so that no member acts on an entry that it cannot read                      |
 //!
 //! A *span* is a single entry that carries several commands, and occupies one log index for each. The commands share

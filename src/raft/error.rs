@@ -28,9 +28,9 @@ pub enum ProposeError {
         /// The limit on those waiting bytes.
         max: u64,
     },
-    /// The log has a cluster version that takes no writes. Retry once the leader has raised it.
-    #[error("the cluster version has yet to be raised: try again")]
-    Outdated,
+    /// The configuration is static. Retry once the leader has replaced it.
+    #[error("the voters have no disk ids yet: try again")]
+    StaticVoters,
     /// A leadership transfer is in progress. Retry shortly at the new leader.
     #[error("a leadership transfer is in progress: try again")]
     TransferringLeadership,

@@ -22,8 +22,8 @@
 //! - A *hello* is the handshake that opens a connection between two nodes.
 //! - The *map* is the replicated state machine. The *bootstrap entry*, the first of the log, holds the cluster's name
 //!   and limits.
-//! - The *cluster version* says which features the log may use: see [`Version`]. A leader *raises* a stored log of an
-//!   outdated version before it takes writes.
+//! - A *static* configuration lists the voters of the bootstrap entry, and no disk ids. A leader replaces it before it
+//!   takes writes.
 //! - In the *startup check*, a restarted node asks its peers whether its data directory is stale.
 //! - "Thesis" refers to Ongaro's dissertation, and "Raft paper" to the extended paper by Ongaro and Ousterhout.
 //!
@@ -57,7 +57,7 @@
 //! 12. A leader has a vote in its newest configuration.
 //! 13. A node with an empty log has not voted. From a leader's messages it keeps only the term.
 //! 14. A member that was never a voter holds only committed entries.
-//! 15. A leader appends no command while its newest configuration has an outdated cluster version.
+//! 15. A leader appends no command while its newest configuration is static.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod config;
@@ -186,11 +186,6 @@ enum RoleTransition {
 }
 
 impl Raft {
-    /// Sets the version up to which this node raises the cluster, in place of [`RaftConfig::max_protocol`].
-    pub fn allow_version(&mut self, version: Version) {
-        self.core.config.max_protocol = version;
-    }
-
     /// Creates a follower from the restored state. It knows no leader yet.
     ///
     /// # Errors
@@ -214,8 +209,8 @@ impl Raft {
     /// Founds the cluster `id` in this node's empty log, with this node as its only voter.
     ///
     /// The next [`Ready`] writes two entries of term 1: a [`BootstrapEntry`] with `name` and `limits`, and a
-    /// configuration of the version [`RaftConfig::max_protocol`]. The node elects itself at its next tick, and commits
-    /// both with its no-op. A crash between the two leaves a log of version 1, which is raised like any other.
+    /// configuration with its disk id. The node elects itself at its next tick, and commits
+    /// both with its no-op. A crash between the two leaves a static configuration, which the node replaces as leader.
     ///
     /// # Errors
     /// If the limits are too long, or [`RaftConfig::addresses`] lacks this node. The log then stays empty.
@@ -236,7 +231,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Sets the cluster id that this node writes into the log if, as leader, it raises the cluster from version 1. With
+    /// Sets the cluster id that this node writes into the log if, as leader, it replaces a static configuration. With
     /// `None`, it draws a random id.
     pub fn set_cluster_id(&mut self, id: Option<ClusterUuid>) {
         self.core.cluster_id = id;
@@ -420,7 +415,7 @@ impl Raft {
         }
     }
 
-    /// Returns the voters for which this node, as leader of a log of cluster version 1, waits before it takes writes.
+    /// Returns the voters for which this node, as leader with a static configuration, waits before it takes writes.
     pub fn missing_static_voters(&self) -> Vec<NodeId> {
         let RaftRole::Leader(leader) = &self.role else { return Vec::new() };
         leader.missing_static_voters(&self.core)
@@ -500,8 +495,8 @@ impl Raft {
         self.core.applied = self.core.applied.max(through);
         self.core.blocked_since = None;
 
-        // Writes wait for the raise of an outdated log, so the raise does not wait for a tick.
-        if self.core.configuration().cluster_version.is_outdated()
+        // Writes wait for the disk ids of static voters, so those do not wait for a tick.
+        if self.core.configuration().is_static()
             && let RaftRole::Leader(leader) = &mut self.role
         {
             leader.advance_membership(&mut self.core);

@@ -7,9 +7,7 @@
 use raftmap_storage::types::{Index, Position};
 
 use super::log::EntryBatchLimits;
-use super::{
-    EvictedEntries, EvictedReadError, PeerStatus, Raft, RaftRole, RaftStatus, RoleKind, SoftState, Version,
-};
+use super::{EvictedEntries, EvictedReadError, PeerStatus, Raft, RaftRole, RaftStatus, RoleKind, SoftState};
 
 /// The result of looking up a position (an index and a term) in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -164,20 +162,14 @@ impl Raft {
     }
 
     /// Returns whether ticks have no effect until the next input. That is so if this node leads a cluster of one, every
-    /// entry is committed, and the cluster version cannot rise further.
+    /// entry is committed, and no change of the configuration is due.
     pub fn is_idle_sole_leader(&self) -> bool {
         let core = &self.core;
         let configuration = self.core.configuration();
         matches!(&self.role, RaftRole::Leader(leader) if leader.peers().is_empty())
             && core.committed == core.log.last().index
             && !configuration.is_joint()
-            && self.target_cluster_version().is_none()
-    }
-
-    /// Returns the highest version to which this node may raise the cluster, or `None` if the cluster has reached it.
-    pub fn target_cluster_version(&self) -> Option<Version> {
-        let allowed = self.core.config.max_protocol;
-        (self.core.configuration().cluster_version < allowed).then_some(allowed)
+            && configuration.has_disk_ids()
     }
 
     /// Returns the number of members with a lower id than this node's.

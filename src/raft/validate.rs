@@ -7,8 +7,8 @@
 //! # Terms
 //!
 //! - A sender is an [`Incarnation`]: a node id together with the id of one data directory.
-//! - In a stored log of [cluster version](crate::raft::membership::version) 1 the members are fixed, and known only by
-//!   node id. From version 2 on the membership is *dynamic*, and configurations record incarnations.
+//! - A [static](crate::raft::membership::static_voters) configuration knows its members only by node id. All others
+//!   record incarnations.
 //! - A *greeting* tells a node that has just connected what its peer remembers of it: the term, the vote and the
 //!   entries that it had.
 //! - A node is *bootstrapped* once it has a log, and so knows the members.
@@ -51,9 +51,9 @@ pub(super) fn is_plausible_message(core: &RaftCore, from: Incarnation, message: 
         }
         MessageBody::Heartbeat { commit, round: _ } => *commit <= INDEX_MAX,
         MessageBody::InstallSnapshot { snapshot, configuration } => {
-            // A version 1 snapshot names members by node id alone. A node with an empty log cannot tell whether its id
+            // A static configuration names members by node id alone. A node with an empty log cannot tell whether its id
             // there means this incarnation.
-            let names_incarnations = configuration.cluster_version.has_dynamic_membership();
+            let names_incarnations = configuration.has_disk_ids();
             let is_listed = core.is_bootstrapped() && configuration.disk_of(core.id()).is_some();
             snapshot.position.index > Index(0)
                 && is_valid_position(snapshot.position, term)

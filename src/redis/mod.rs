@@ -36,7 +36,7 @@
 //! | an inline command | 64 KiB |
 //! | keys that `DEL`, `UNLINK` and `EXISTS` take outside `MULTI` and scripts | any number |
 //! | keys that a `MULTI` reads | 1,024. The keys of `DEL`, `INCR` and `EXPIRE` count as read |
-//! | keys that a command or `MULTI` writes, and messages that it publishes | what fits into one transaction. A cluster below version 5 has smaller transactions: there, a command that also reads its keys may write 512 |
+//! | keys that a command or `MULTI` writes, and messages that it publishes | what fits into one transaction |
 //! | data that a command, `MULTI` or script handles in all | 16 MiB. `PUBLISH` counts its pattern matching: `news.sport` against the pattern `news.*t` costs 5 × 2 bytes, their lengths after `news.` |
 //! | unread replies | 32 MiB; the client is then disconnected |
 //! | pattern; channel name | 1,024 bytes |

@@ -14,9 +14,8 @@ use raftmap_storage::types::{
 
 use crate::kv::LentMap;
 use crate::kv::{Command, Limits, RequestId, SessionId, SessionOwner, SnapshotImage, StateMachine, Write};
-use crate::raft::Version;
 use crate::raft::entry::{BootstrapEntry, no_op_payload};
-use crate::raft::membership::configuration::{Address, Configuration, Member, Role, WILDCARD_DISK_ID};
+use crate::raft::membership::configuration::{Address, Configuration, Member, Role};
 use crate::raft::{
     BatchNumber, Greeting, Incarnation, Message, MessageBody, NodeRunId, Outbound, PersistedRaftState, Raft,
     RaftConfig, ReadStamp, RoleKind, SoftState,
@@ -195,9 +194,7 @@ impl TestCluster {
     }
 
     fn from_replicas(replicas: Vec<Replica>) -> Self {
-        let mut cluster = Self::unstarted(
-            replicas.into_iter().map(|replica| (replica, RecordingEffects::default())).collect(),
-        );
+        let mut cluster = Self::unstarted(replicas.into_iter().map(with_effects).collect());
         cluster.run_ticks(200);
         cluster
     }
@@ -362,7 +359,7 @@ fn replica_with_log(
 ) -> Replica {
     let raft = raft_with_log((last, sealed), id, membership, limits, max_raft_state);
     replica_from_setup(
-        &NodeSetup::empty(id).on_disk(0),
+        &NodeSetup::empty(id).on_disk(id as u8),
         raft,
         limits,
         replica_config(membership, max_raft_state),
@@ -371,10 +368,7 @@ fn replica_with_log(
 
 fn replica_from_setup(setup: &NodeSetup, mut raft: Raft, limits: Limits, config: ReplicaConfig) -> Replica {
     let membership = setup.new_membership(&mut raft);
-    let mut map = StateMachine::new(limits);
-    if raft.configuration().cluster_version.allows_ttls_in_tables() {
-        map.allow_ttls_in_tables();
-    }
+    let map = StateMachine::new(limits);
     Replica::new(raft, map, membership, vec![], None, config)
 }
 
@@ -389,13 +383,15 @@ fn raft_with_log(
         .expect("valid")
 }
 
-/// Returns a configuration of the newest version, in which each voter has the data directory that `disk_of` gives it.
-fn configuration_of(membership: &StaticMembership, disk_of: fn(NodeId) -> DiskId) -> Configuration {
+/// Returns a configuration in which each voter has a disk id made of its node id.
+fn configuration_of(membership: &StaticMembership) -> Configuration {
     let voter = |id: &NodeId| {
-        (*id, Member { disk: disk_of(*id), role: Role::Voter, address: Some(address(*id).into()) })
+        (
+            *id,
+            Member { disk: DiskId([id.0 as u8; 16]), role: Role::Voter, address: Some(address(*id).into()) },
+        )
     };
     Configuration {
-        cluster_version: Version::NEWEST,
         origin: [1; 32],
         members: membership.voters.iter().map(voter).collect(),
         ..Configuration::from_bootstrap_voters(&[].into())
@@ -419,7 +415,7 @@ fn recovered_log(
         hard_state: HardState { term: Term(1), vote: None },
         snapshot: None,
         membership: membership.clone(),
-        configurations: vec![(Index(0), Arc::new(configuration_of(membership, |_| WILDCARD_DISK_ID)))],
+        configurations: vec![(Index(0), Arc::new(configuration_of(membership)))],
         leaderships: Vec::new(),
         log: log
             .iter()
@@ -433,9 +429,8 @@ fn recovered_log(
 pub(super) fn raft_config(id: u64, max_raft_state: Option<u64>) -> RaftConfig {
     RaftConfig {
         id: NodeId(id),
-        disk: WILDCARD_DISK_ID,
+        disk: DiskId([id as u8; 16]),
         start: NodeRunId::default(),
-        max_protocol: Version::NEWEST,
         addresses: BTreeMap::new(),
         tick_ms: 10,
         election_ticks: (25, 50),
@@ -489,8 +484,13 @@ fn append_request(session: SessionId, sequence: u64, value: &'static str) -> Req
 }
 
 /// The member at this index of a cluster, with any disk id.
+fn with_effects(replica: Replica) -> (Replica, RecordingEffects) {
+    let disk = DiskId([replica.membership().node_id().0 as u8; 16]);
+    (replica, RecordingEffects { disk, ..RecordingEffects::default() })
+}
+
 fn member_at(at: usize) -> Incarnation {
-    Incarnation { id: NodeId(at as u64 + 1), disk: WILDCARD_DISK_ID }
+    Incarnation { id: NodeId(at as u64 + 1), disk: DiskId([at as u8 + 1; 16]) }
 }
 
 fn get_query() -> Query {
@@ -529,7 +529,7 @@ fn restarted_follower() -> (Replica, RecordingEffects, impl Fn(MessageBody) -> R
     }
     assert!(!raft.is_in_startup_check());
     let config = replica_config(&membership, None);
-    let replica = replica_from_setup(&NodeSetup::empty(1).on_disk(0), raft, Limits::default(), config);
+    let replica = replica_from_setup(&NodeSetup::empty(1).on_disk(1), raft, Limits::default(), config);
     let from_leader =
         |body| ReplicaInput::Peer { from: member_at(1), message: Message { term: Term(2), body } };
     (replica, RecordingEffects::default(), from_leader)

@@ -34,16 +34,15 @@
 //!
 //! - [`baselines`] remembers the offsets at which the clock was seen, and the gaps that are still to be counted.
 //! - [`verdict`] decides what a reading of the clock means.
-//! - [`anchor`] ties log time to the uptime and the baselines, and is stored on disk. [`old_anchor`] converts what
-//!   older releases stored.
+//! - [`anchor`] ties log time to the uptime and the baselines, and is stored on disk as [`file`] says.
 //! - [`mapping`] drives the anchor while the map is open, and [`store_schedule`] says when to store it.
 //! - [`backup_mark`] dates a backup.
 
 mod anchor;
 mod backup_mark;
 mod baselines;
+pub(crate) mod file;
 mod mapping;
-mod old_anchor;
 mod store_schedule;
 mod verdict;
 
@@ -53,7 +52,9 @@ use raftmap_storage::types::{Index, Term};
 
 pub use self::anchor::WallClockAnchor;
 pub(crate) use self::backup_mark::{add_clock_mark, take_clock_mark, time_since};
-pub(crate) use self::baselines::{CLOCK_BASELINES_MAX, ClockBaseline, ClockBaselines};
+pub(crate) use self::baselines::{
+    BASELINE_TRUSTED_AFTER_MS, CLOCK_BASELINES_MAX, ClockBaseline, ClockBaselines,
+};
 pub use self::mapping::WallClockMapping;
 use crate::kv::LogTime;
 
@@ -98,12 +99,12 @@ pub(super) struct LogProgress {
 }
 
 /// Returns whether the wall clock shows a time that could be right.
-fn is_plausible(wall_ms: u64) -> bool {
+pub(crate) fn is_plausible(wall_ms: u64) -> bool {
     wall_ms >= PLAUSIBLE_WALL_MS_MIN
 }
 
 /// Returns the wall clock minus log time, in milliseconds.
-fn offset_between(wall_ms: u64, log_time: LogTime) -> i64 {
+pub(crate) fn offset_between(wall_ms: u64, log_time: LogTime) -> i64 {
     0_i64.saturating_add_unsigned(wall_ms).saturating_sub_unsigned(log_time.0)
 }
 

@@ -21,7 +21,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::names::{RESTORE_MARKER_FILE, is_data_dir_file_name};
 use raftmap_storage::os::absolute_path_if_accessible;
 use raftmap_storage::snapshot::SnapshotError;
-use raftmap_storage::table::{BlockCache, TableDir, TableFormat};
+use raftmap_storage::table::{BlockCache, TableDir};
 use raftmap_storage::types::{Batch, HardState, Index, NodeId, Position, SnapshotMark};
 use raftmap_storage::{DataDirIdentity, OpenError, WalOptions};
 
@@ -30,7 +30,7 @@ use super::snapshot::fits_in_memory;
 use super::target::{Target, check_target_directory};
 use super::{Found, RestoreError, Restored};
 use crate::kv::{LeaseKind, SnapshotChunks, StateMachine};
-use crate::raft::Version;
+use crate::migrate;
 use crate::raft::entry::CONFIGURATION;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration, Member, Role};
 use crate::replica::membership::files::{ClusterRecord, StateFileError, StateFileWrite};
@@ -114,6 +114,9 @@ impl<F: Fs> Found<F> {
             return Err(not_empty());
         }
 
+        // An earlier release may have created the empty log.
+        migrate::migrate(&fs, dir, &mut wal, &recovered, false).map_err(StartError::from)?;
+
         // The new log starts far beyond the old log, in a higher term than any source has seen. `base` depends only
         // on the sources, so that two restores can tell which of them had the newer sources.
         let RecoveredState { mut map, in_file, configuration, clock_offset_ms, term, progress, .. } = state;
@@ -170,7 +173,7 @@ impl<F: Fs> Found<F> {
         let mut wrote = progress.byte_counter(Step::Writing, bytes);
         let mut content: Content<'_> =
             Box::new(content.inspect(|chunk| wrote(chunk.as_ref().map_or(0, Bytes::len))));
-        if configuration.cluster_version.allows_ttls_in_tables() && target.keeps_in_tables(&map, &tables) {
+        if target.keeps_in_tables(&map, &tables) {
             let in_table = write_table(&tables, map.applied(), content)?;
             content = content_of(in_table.snapshot_image().into_chunks_without_pairs());
         }
@@ -220,7 +223,7 @@ fn write_table<F: Fs>(
     position: Position,
     content: Content<'_>,
 ) -> Result<StateMachine, RestoreError> {
-    let mut converter = TableConverter::new(tables, position.index.0, TableFormat::Second);
+    let mut converter = TableConverter::new(tables, position.index.0);
     for chunk in content {
         converter.feed(&chunk.map_err(RestoreError::Snapshot)?);
     }
@@ -285,8 +288,6 @@ fn restored_cluster_configuration(
     let origin = ClusterUuid::from_bytes(fs.entropy().map_err(failed)?).concat_with_parent_id(None);
 
     let mut configuration = Configuration {
-        // Version 2 is the first at which members can be added. `era` counts the restores.
-        cluster_version: before.cluster_version.max(Version::V2),
         era: before.era.saturating_add(1),
         origin,
         members: [(node, member)].into(),

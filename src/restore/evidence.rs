@@ -8,7 +8,7 @@
 //! - The *cluster name* (`ClusterId`, in fields named `authority`) comes from the certificate authority.
 //! - The [cluster id](crate::replica::membership::cluster_id) (`ClusterUuid`) that a source shows is its *claim*.
 //!
-//! Where the id is stored depends on the [cluster version](crate::raft::membership::version). From version 2 on, every
+//! Where the id is stored depends on the cluster version. From version 2 on, every
 //! Raft configuration has the id, as the first half of its field `origin`. At version 1 the id is in the log's first
 //! command, the *id entry*. A node also copies a committed id to the small file `CLUSTER` beside its log.
 //!

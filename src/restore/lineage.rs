@@ -31,7 +31,7 @@
 //!
 //! # Missing and replaced ids
 //!
-//! From [cluster version](crate::raft::membership::version) 2 on, the id is part of the Raft configuration. At version
+//! From cluster version 2 on, the id is part of the Raft configuration. At version
 //! 1 it is in the log's first command, and a log that an old release bootstrapped has no id at all. If no source has an
 //! id, a damaged source counts as linked to every source with a configuration.
 //!

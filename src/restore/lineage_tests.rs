@@ -17,7 +17,7 @@ use crate::kv::{
 };
 use crate::raft::entry::{self, BootstrapEntry};
 use crate::raft::membership::configuration::{Configuration, Member, Role};
-use crate::raft::{Leadership, Leaderships, Version};
+use crate::raft::{Leadership, Leaderships};
 use crate::replica::membership::files::{self, ClusterRecord};
 use crate::server::config::NodeConfig;
 use crate::server::io::snapshot::save;
@@ -78,14 +78,9 @@ impl Log {
         let member = Member { disk, role: Role::Voter, address: "a:1".parse().ok() };
         let members = [(NodeId(1), member)].into();
         self.push(
-            Configuration {
-                cluster_version: Version::V2,
-                origin,
-                members,
-                ..Configuration::from_bootstrap_voters(&[].into())
-            }
-            .encode()
-            .unwrap(),
+            Configuration { origin, members, ..Configuration::from_bootstrap_voters(&[].into()) }
+                .encode()
+                .unwrap(),
         )
     }
 
@@ -109,7 +104,7 @@ impl Log {
     fn raise(self, id: u64) -> Self {
         let before = Configuration::decode(&self.0[2].payload).unwrap();
         let leaderships = Some(Leadership { first: Index(self.last() + 1), id }.into());
-        self.push(Configuration { cluster_version: Version::V6, leaderships, ..before }.encode().unwrap())
+        self.push(Configuration { leaderships, ..before }.encode().unwrap())
     }
 
     /// A new term under the leadership `id`.

@@ -40,11 +40,11 @@ use super::source::{self, OpenedSource, more_up_to_date, up_to_date_rank};
 use super::start::{StartingState, start_without_first_entries, starting_state_for_replay};
 use super::{RestoreError, Source, canonical_path};
 use crate::kv::StateMachine;
+use crate::migrate::clock::{is_clock_file_damaged, read_clock_offset};
 use crate::raft::entry::first_index;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::replica::wall_clock::{take_clock_mark, time_since};
 use crate::restore::progress::ProgressReporter;
-use crate::server::io::clock_file::{is_clock_file_damaged, read_clock_offset};
 use crate::server::io::private_files::wall_clock_ms;
 use crate::server::io::snapshot::lease_marks::LeaseMarks;
 
@@ -171,13 +171,11 @@ fn merge_restore_sources<F: Fs>(
     state.replay_past_gaps(&mut used)?;
     state.adopt_later_bans(&used);
 
-    // A salvage that has found no configuration makes one up, whose origin is all zeros.
-    let configured_id = state.configuration.cluster_id().filter(|_| state.configuration.origin != [0; 32]);
-    state.cluster_id = configured_id.or(comparison.cluster_id());
+    state.cluster_id = state.configuration.cluster_id().or(comparison.cluster_id());
 
     // The highest offset gives the lowest age, so that one wrong clock expires nothing early.
-    let (logged, version) = (state.map.applied().term, state.configuration.cluster_version);
-    let offsets = used.iter().filter_map(|source| read_clock_offset(fs, &source.path, logged, version));
+    let logged = state.map.applied().term;
+    let offsets = used.iter().filter_map(|source| read_clock_offset(fs, &source.path, logged));
     let clock_offset_ms = offsets.chain(state.clock_offset_ms).max();
     if clock_offset_ms.is_none()
         && state.map.keys_with_ttl_count() > 0

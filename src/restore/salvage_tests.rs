@@ -81,7 +81,6 @@ fn write_sources(fs: &ModelFs, log: &[Entry]) -> (PathBuf, StateMachine) {
     let alone = Configuration::from_bootstrap_voters(&[NodeId(1)].into());
 
     let mut map = StateMachine::new(Limits::default());
-    map.allow_ttls_in_tables();
     let mut snapshot = None;
     let mut backup = PathBuf::from("/backups");
     for entry in log {

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::UnnamedFileFs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
-use raftmap_storage::table::{BlockCache, Table, TableDir, TableError, TableFormat, TablePart, TableRecord};
+use raftmap_storage::table::{BlockCache, Table, TableDir, TableError, TablePart, TableRecord};
 use raftmap_storage::types::{DiskId, Position};
 
 use super::RestoreError;
@@ -265,8 +265,7 @@ impl SourceSnapshot {
     /// - `Err(RestoreError::Source(_))`: the temporary file could not be written. The snapshot may well be intact.
     /// - `Err(RestoreError::Snapshot(_))`: finishing the table has met any other error of a file.
     fn copy_to_table(&self) -> Result<Result<StateMachine, SnapshotLoadError>, RestoreError> {
-        let mut converter =
-            TableConverter::new(&scratch_tables(), self.position().index.0, TableFormat::Second);
+        let mut converter = TableConverter::new(&scratch_tables(), self.position().index.0);
         if let Err(error) = self.read(|chunk| converter.feed(chunk)) {
             return Ok(Err(error.into()));
         }

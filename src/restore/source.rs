@@ -31,7 +31,6 @@ use super::RestoreError;
 use super::damaged::{DamagedContent, DamagedSnapshot};
 use super::snapshot::{SourceReadOptions, SourceSnapshot, leased_keys_of, table_dir, table_read_error};
 use crate::kv::{self, Limits, MultiWriteSpan, Proposal, ReadResult, StateMachine};
-use crate::raft::Version;
 use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION, EntryKind};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::replica::stop::chain;
@@ -367,7 +366,7 @@ fn reject_later_format(snapshot: &SnapshotFileReader, path: &Path) -> Result<(),
 
     let what = match (load::read_snapshot_configuration(snapshot), content) {
         (Err(ConfigurationError::Version(_)), _) => "a configuration format",
-        (Ok(configuration), _) if configuration.cluster_version > Version::NEWEST => "a cluster version",
+        (Err(ConfigurationError::ClusterVersion(_)), _) => "a cluster version",
         (_, Err(kv::SnapshotDecodeError::Version { .. })) => "a content format",
         _ => return Ok(()),
     };

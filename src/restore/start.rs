@@ -10,7 +10,6 @@ use super::in_file::FileBackedSnapshot;
 use super::snapshot::SourceSnapshot;
 use super::source::{OpenedSource, up_to_date_rank};
 use crate::kv::{LeaseKind, Limits, LogTime, StateMachine};
-use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
 use crate::server::io::snapshot::lease_marks::LeaseMarks;
 use crate::server::io::snapshot::load;
@@ -101,7 +100,7 @@ pub(super) fn start_without_first_entries<F: Fs>(
     let alone = Configuration::from_bootstrap_voters(&[identity.node].into());
     Some(StartingState {
         cluster: identity.cluster,
-        configuration: Configuration { cluster_version: Version::NEWEST, ..alone },
+        configuration: alone,
         map: StateMachine::in_place_of_snapshot(Limits::WIDEST, Position::ZERO, LogTime(0)),
         in_file: None,
         doubts: Doubts::default(),

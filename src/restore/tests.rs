@@ -15,7 +15,6 @@ use super::*;
 use crate::kv::{
     Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
 };
-use crate::raft::Version;
 use crate::raft::entry::{self, BootstrapEntry};
 use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::server::config::NodeConfig;
@@ -287,11 +286,11 @@ fn a_restore_refuses_a_backup_of_a_later_format_instead_of_skipping_it() {
     let header =
         SnapshotFileHeader { position: committed_entry(LAST).position, cluster: CLUSTER, membership };
     let member = Member { disk: DiskId([1; 16]), role: Role::Voter, address: "a:1".parse().ok() };
-    let cluster_version = Version(Version::NEWEST.0 + 1);
-    let later = Configuration { cluster_version, members: [(NodeId(1), member)].into(), ..first };
+    let later = Configuration { members: [(NodeId(1), member)].into(), ..first };
+    let mut later = later.encode().unwrap().to_vec();
+    later[2] += 1;
 
-    for (roster, expected) in
-        [(bytes::Bytes::new(), "a content format"), (later.encode().unwrap(), "a cluster version")]
+    for (roster, expected) in [(bytes::Bytes::new(), "a content format"), (later.into(), "a cluster version")]
     {
         let mut writer = SnapshotFileWriter::with_roster(OsFs, temp.path(), header.clone(), &roster).unwrap();
         writer.write(&[200; 100]).unwrap();

@@ -15,8 +15,20 @@ use raftmap_storage::{OpenError, StoreError};
 use tokio::task::JoinError;
 
 use super::directory_use::DirectoryUse;
+use crate::migrate::MigrationError;
 use crate::raft::membership::configuration::Address;
 use crate::server::config::ConfigError;
+
+impl From<MigrationError> for StartError {
+    fn from(error: MigrationError) -> Self {
+        match error {
+            MigrationError::NoSpace { dir, needed_bytes, free_bytes } => {
+                Self::NoSpaceToMigrate { dir, needed_bytes, free_bytes }
+            }
+            MigrationError::Storage(error) => error.into(),
+        }
+    }
+}
 
 /// An invalid option.
 #[apply(debug_with_message)]
@@ -129,6 +141,21 @@ pub enum StartError {
         path: PathBuf,
         /// The reason in that file.
         why: String,
+    },
+    /// The directory is of an earlier release, and its disk lacks the space to convert it. No data was lost.
+    #[error(
+        "{} holds the data of an earlier release, whose conversion needs {} KiB of free disk space, and there are {} KiB: free \
+         space, or inodes if `df -i` shows none, and open it again; a read-only open needs no space",
+        dir.display(), needed_bytes.div_ceil(1024), free_bytes / 1024
+    )]
+    #[non_exhaustive]
+    NoSpaceToMigrate {
+        /// The data directory.
+        dir: PathBuf,
+        /// The free space that the conversion needs.
+        needed_bytes: u64,
+        /// The free space that the disk has.
+        free_bytes: u64,
     },
     /// A write to the log failed.
     #[error(transparent)]
@@ -278,6 +305,7 @@ impl StartError {
             Self::Storage(_)
             | Self::OtherCluster { .. }
             | Self::Fenced { .. }
+            | Self::NoSpaceToMigrate { .. }
             | Self::Store(_)
             | Self::Snapshot(_)
             | Self::Bootstrap(_)

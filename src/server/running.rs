@@ -20,7 +20,7 @@ use super::io::signals::NodeSignals;
 use super::options::NodeOptions;
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
-use crate::raft::{SoftState, Version};
+use crate::raft::SoftState;
 use crate::replica::machine::{CompactCondition, ReplicaInput};
 use crate::replica::stop::StopReason;
 use crate::wire::client::{RequestBody, ResponseBody};
@@ -42,8 +42,6 @@ pub(crate) struct RunningNode {
     pub(crate) soft_state: watch::Receiver<SoftState>,
     /// The options that the node runs with, including the port that it has bound.
     pub(crate) options: Box<NodeOptions>,
-    /// The cluster version to which the open of a private map raises it. `None` if the open raises nothing.
-    pub(crate) rises_to: Option<Version>,
     /// The runtime of the node's tasks. It is the last field, so that it is dropped last.
     pub(crate) runtime: NodeRuntime,
 }
@@ -205,7 +203,7 @@ impl Drop for RunningNode {
         if self.clerk.is_forked() {
             // The sockets and threads belong to the parent process. Leak one reference to each, so that this child does
             // not end them.
-            let Self { clerk, link, network, soft_state, runtime, options: _, rises_to: _ } = self;
+            let Self { clerk, link, network, soft_state, runtime, options: _ } = self;
             return std::mem::forget((
                 clerk.clone(),
                 link.clone(),

@@ -42,7 +42,6 @@ use crate::kv::{
     Reply, Scan, SelectResult, SessionId, Transact, Transacted, Versioned, WRITES_PER_BATCH_MAX,
     WatchRequest, WatchResponse, Write, WriteBatch, WriteOperation,
 };
-use crate::raft::Version;
 use crate::raft::membership::request::{AdminError, AdminRequest};
 pub use crate::raft::{Leadership, ReadStamp};
 
@@ -53,17 +52,6 @@ pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
 /// The target size in bytes of a part of an image. A part ends with the record that reaches this size.
 pub const BACKUP_IMAGE_PART_BYTES: usize = 1 << 20;
-
-/// The name in [`Metrics`] of the cluster version below which the node's log can no longer fall.
-pub const SETTLED_CLUSTER_VERSION_COUNTER: &str = "raft_settled_cluster_version";
-
-impl Metrics {
-    /// Returns [that version](SETTLED_CLUSTER_VERSION_COUNTER). A node of release 0.8.0 reports none, and has at most 6.
-    pub(crate) fn settled_cluster_version(&self) -> Version {
-        let reported = self.counters.get(SETTLED_CLUSTER_VERSION_COUNTER);
-        reported.and_then(|version| u32::try_from(*version).ok()).map_or(Version::V6, Version)
-    }
-}
 
 /// The estimated size in bytes of a request or a response without its keys and values.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;

@@ -187,8 +187,8 @@ fn an_install_snapshot_message_has_no_wire_encoding() {
 
 fn sample_hello() -> MemberHello {
     MemberHello {
-        protocol_min: Version::V1,
-        protocol_max: Version::V1,
+        protocol_min: Version(1),
+        protocol_max: Version(1),
         features: 0,
         cluster: ClusterId([1; 16]),
         node: NodeId(2),
@@ -437,7 +437,6 @@ fn client_requests_have_their_golden_bytes() {
     check_request(RequestBody::Report, "0519");
     let joiner = JoinRequest {
         incarnation: Incarnation { id: NodeId(3), disk: DiskId([0xd3; 16]) },
-        max_protocol: Version::V2,
         address: "a:1".parse().expect("an address"),
         wanted_role: JoinerWantedRole::Vote { replacing: Some(NodeId(1)) },
         origin: None,

@@ -129,9 +129,8 @@ impl MemberHello {
         let other_bits = self.features & !(HELLO_HAS_LOG_BIT | HELLO_CLUSTER_ID_FINGERPRINT_MASK);
         let features = other_bits | has_log_bit | fingerprint;
 
-        let protocol_min = if has_log_bit == 0 { Version::V2 } else { settled.cluster_version };
         let settings_text = [self.readable_settings(), READS_VERSION_4_SUFFIX].concat();
-        Self { protocol_min, features, settings_text, ..self }
+        Self { features, settings_text, ..self }
     }
 
     /// Announces whether the sender transfers leadership whenever it is elected. Call this once, and before
@@ -185,7 +184,7 @@ impl MemberHello {
         let peer = theirs.node;
         let release = env!("CARGO_PKG_VERSION");
 
-        let needed = self.protocol_min.max(Version::OLDEST_RUNNING);
+        let needed = self.protocol_min;
         if theirs.protocol_max < needed {
             return Err(format!(
                 "node {peer} supports protocol {} at most, and node {own} (release {release}) needs protocol {needed}: restart \
@@ -243,8 +242,8 @@ mod tests {
 
     fn hello() -> MemberHello {
         MemberHello {
-            protocol_min: Version::V1,
-            protocol_max: Version::NEWEST,
+            protocol_min: Version(1),
+            protocol_max: Version::PROTOCOL,
             features: 0,
             cluster: ClusterId([1; 16]),
             node: NodeId(2),
@@ -303,7 +302,9 @@ mod tests {
     /// A log at cluster version 2 that began with these bytes.
     fn hello_with_origin(hello: MemberHello, origin: u8) -> MemberHello {
         let first = Configuration::from_bootstrap_voters(&[NodeId(1), NodeId(2)].into());
-        let configuration = Configuration { cluster_version: Version::V2, origin: [origin; 32], ..first };
+        let configuration = Configuration { origin: [origin; 32], ..first };
+        let mut configuration = configuration;
+        configuration.members.values_mut().for_each(|member| member.disk = DiskId([1; 16]));
         hello.with_log_state(&configuration, &configuration)
     }
 

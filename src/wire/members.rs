@@ -149,9 +149,9 @@ pub enum MemberRole {
 }
 
 impl Members {
-    /// Returns `level` as a version. The result is 2 for every cluster version from 2 on.
-    pub(crate) fn cluster_version(&self) -> crate::raft::Version {
-        crate::raft::Version(self.level.into())
+    /// Returns whether the configuration names the members' data directories, and has the cluster id.
+    pub(crate) fn has_disk_ids(&self) -> bool {
+        self.level > 1
     }
 
     /// Returns the member with the node id `id`.

@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 
 use crate::fs::{File, Fs, Inode, MappedFile, read_exact_at, write_all_at};
-use crate::node_file::{self, DataDirFormat, NODE_FILE_NAME, NodeFile};
+use crate::node_file::{self, NODE_FILE_NAME, NodeFile};
 use crate::segment::{self, IoFailure};
 use crate::types::{ClusterId, DiskId};
 
@@ -102,30 +102,6 @@ impl HeldFiles {
             node_file::write_node_file(fs, dir, &node)?;
         }
         node_file::read_own_node_file(fs, dir, disk).map(drop)
-    }
-
-    /// Raises the format version in `NODE` to at least `format`, which keeps older releases out, both on the disk and
-    /// in the held content.
-    pub(crate) fn raise_format(
-        &self,
-        fs: &impl Fs,
-        dir: &Path,
-        disk: DiskId,
-        format: DataDirFormat,
-    ) -> Result<(), IoFailure> {
-        let raise = || {
-            let mut held = self.node();
-            *held = held.map(|node| node.with_format_at_least(format));
-            node_file::raise_directory_format(fs, dir, disk, format)
-        };
-
-        // If `NODE` has been deleted, write it again and repeat the upgrade.
-        match raise() {
-            Err(failed) if failed.source.kind() == io::ErrorKind::NotFound => {
-                self.check_same_directory(fs, dir, disk).and_then(|()| raise())
-            }
-            raised => raised,
-        }
     }
 
     /// Replaces the cluster in `NODE`, and in the held content of that file.

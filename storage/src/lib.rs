@@ -115,7 +115,7 @@ pub use self::{
     kind::PathKind,
     live_log::read_live_log,
     lsn::Lsn,
-    node_file::{DataDirFormat, DataDirIdentity, disk_of, read_data_dir_identity},
+    node_file::{DataDirIdentity, disk_of, read_data_dir_identity, read_earlier_format},
     options::{WalOptions, segment_bytes},
     recover::{InspectedLog, LogCheck, RecoveredLog, open, open_checking, open_keeping, rebind_if_unused},
     salvage::{ContiguousLogRun, SalvagedLog, salvage},

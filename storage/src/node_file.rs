@@ -3,15 +3,15 @@
 //! The identity consists of the cluster, the node, and a random *disk id* that distinguishes this directory from every
 //! other. NODE is published last when a directory is created, so its presence marks a complete directory.
 //!
-//! The file is only ever replaced as a whole. It gets a later [`DataDirFormat`] once the directory may hold data that
-//! earlier releases do not support, so that they refuse to open it. While the log is empty, NODE may also get another
+//! The file is only ever replaced as a whole. A directory of an earlier format gets [`NODE_FORMAT_VERSION`] when its
+//! *migration* begins, so that earlier releases refuse it from then on. While the log is empty, NODE may also get another
 //! cluster or node.
 //!
 //! | offset | bytes | field          | note                        |
 //! |--------|-------|----------------|-----------------------------|
 //! | 0      | 8     | magic          | `RAFTNODE`                  |
-//! | 8      | 4     | format version | 1 to 6                      |
-//! | 12     | 4     | reserved       | 0                           |
+//! | 8      | 4     | format version | 1 to 8                      |
+//! | 12     | 4     | migrating from | a format version, or 0      |
 //! | 16     | 16    | disk id        | random, drawn with the file |
 //! | 32     | 16    | cluster id     |                             |
 //! | 48     | 8     | node id        |                             |
@@ -21,7 +21,7 @@
 use std::io;
 use std::path::Path;
 
-use crate::error::{OpenError, is_out_of_file_descriptors};
+use crate::error::OpenError;
 use crate::fs::{File, Fs, read_exact_at, write_all_at};
 use crate::segment::IoFailure;
 use crate::types::{ClusterId, DiskId, NodeId};
@@ -30,31 +30,8 @@ pub(crate) const NODE_FILE_NAME: &str = "NODE";
 /// The size of the file in bytes.
 const NODE_FILE_LEN: usize = 64;
 const NODE_FILE_MAGIC: [u8; 8] = *b"RAFTNODE";
-const FIRST_FORMAT_VERSION: u32 = DataDirFormat::First as u32;
-const LATEST_FORMAT_VERSION: u32 = DataDirFormat::Seventh as u32;
-
-/// The format versions of a data directory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
-pub enum DataDirFormat {
-    /// The original format, which every release reads.
-    First = 1,
-    /// The log or a snapshot holds a cluster configuration. In the log, that is an entry of the kind that was passed to
-    /// `open_keeping`.
-    Configurations = 2,
-    /// The log holds entries that span several indexes, or may get them at any time.
-    Spans = 3,
-    /// The log or a snapshot may hold contents that release 0.3.0 of raftmap cannot apply.
-    Fourth = 4,
-    /// The log may hold transactions of more than 1,024 parts, and tables may be compressed and hold TTLs.
-    Fifth = 5,
-    /// The log and the snapshots may hold the random ids of the leaderships that wrote them.
-    #[doc(hidden)]
-    Sixth = 6,
-    /// The log may hold entries that end an outage, and the map may hold internal keys.
-    #[doc(hidden)]
-    Seventh = 7,
-}
+/// The format version of a new or migrated data directory.
+const NODE_FORMAT_VERSION: u32 = 8;
 
 /// The cluster and node that a data directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,26 +45,27 @@ pub struct DataDirIdentity {
 /// The decoded content of the NODE file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NodeFile {
-    /// The number of the directory's [`DataDirFormat`].
     version: u32,
+    /// The version that the directory had before its migration began. `None` unless that is unfinished.
+    migrating_from: Option<u32>,
     pub(crate) disk: DiskId,
     pub(crate) identity: DataDirIdentity,
 }
 
 impl NodeFile {
-    /// Creates the content of a NODE file of format version 1.
+    /// Creates the content of NODE for a directory that needs no migration.
     pub(crate) fn new(disk: DiskId, identity: DataDirIdentity) -> Self {
-        Self { version: FIRST_FORMAT_VERSION, disk, identity }
+        Self { version: NODE_FORMAT_VERSION, migrating_from: None, disk, identity }
     }
 
-    /// Returns whether the directory may hold the kinds of data that `format` introduced.
-    pub(crate) fn has_format_at_least(&self, format: DataDirFormat) -> bool {
-        self.version >= format as u32
+    /// Returns the earlier format version that the directory's files may have, or `None` if all are of the present one.
+    pub(crate) fn earlier_format(&self) -> Option<u32> {
+        if self.version < NODE_FORMAT_VERSION { Some(self.version) } else { self.migrating_from }
     }
 
-    /// Returns this content with its version raised to `format`, unless the version is already higher.
-    pub(crate) fn with_format_at_least(self, format: DataDirFormat) -> Self {
-        Self { version: self.version.max(format as u32), ..self }
+    /// Returns the content with which a migration begins.
+    pub(crate) fn migrating(self) -> Self {
+        Self { version: NODE_FORMAT_VERSION, migrating_from: self.earlier_format(), ..self }
     }
 
     pub(crate) fn with_cluster(self, cluster: ClusterId) -> Self {
@@ -98,6 +76,7 @@ impl NodeFile {
         let mut bytes = [0; NODE_FILE_LEN];
         bytes[0..8].copy_from_slice(&NODE_FILE_MAGIC);
         bytes[8..12].copy_from_slice(&self.version.to_le_bytes());
+        bytes[12..16].copy_from_slice(&self.migrating_from.unwrap_or(0).to_le_bytes());
         bytes[16..32].copy_from_slice(&self.disk.0);
         bytes[32..48].copy_from_slice(&self.identity.cluster.0);
         bytes[48..56].copy_from_slice(&self.identity.node.0.to_le_bytes());
@@ -121,13 +100,17 @@ impl NodeFile {
         let mut version = [0; 4];
         version.copy_from_slice(&bytes[8..12]);
         let version = u32::from_le_bytes(version);
-        if !(FIRST_FORMAT_VERSION..=LATEST_FORMAT_VERSION).contains(&version) {
+        if !(1..=NODE_FORMAT_VERSION).contains(&version) {
             return Err(OpenError::Version {
                 path: path.to_owned(),
                 found: version,
-                supported: LATEST_FORMAT_VERSION,
+                supported: NODE_FORMAT_VERSION,
             });
         }
+
+        let mut migrating_from = [0; 4];
+        migrating_from.copy_from_slice(&bytes[12..16]);
+        let migrating_from = Some(u32::from_le_bytes(migrating_from)).filter(|format| *format > 0);
 
         let mut disk = DiskId::default();
         let mut cluster = ClusterId::default();
@@ -138,9 +121,23 @@ impl NodeFile {
 
         Ok(Self {
             version,
+            migrating_from,
             disk,
             identity: DataDirIdentity { cluster, node: NodeId(u64::from_le_bytes(node)) },
         })
+    }
+}
+
+#[cfg(any(test, feature = "model"))]
+impl crate::model::ModelFs {
+    /// Gives the data directory `dir` the format version that an earlier release would have left.
+    ///
+    /// # Panics
+    /// If `dir` has no intact NODE.
+    #[expect(clippy::expect_used, reason = "only tests have a model disk")]
+    pub fn set_directory_format(&self, dir: &Path, version: u32) {
+        let node = read_node_file(self, dir).expect("NODE is intact");
+        self.put(&dir.join(NODE_FILE_NAME), NodeFile { version, ..node }.encode().to_vec());
     }
 }
 
@@ -154,36 +151,6 @@ pub(crate) fn write_node_file<F: Fs>(fs: &F, dir: &Path, node: &NodeFile) -> Res
     fs.sync_dir(dir).map_err(IoFailure::on_directory_change("sync", dir))
 }
 
-/// Upgrades NODE to at least `format`, so that earlier releases refuse the directory.
-///
-/// A lack of space or of file descriptors is not an error. The upgrade is then tried again in the log's next segment,
-/// or at the next open.
-pub(crate) fn raise_directory_format<F: Fs>(
-    fs: &F,
-    dir: &Path,
-    disk: DiskId,
-    format: DataDirFormat,
-) -> Result<(), IoFailure> {
-    let version = format as u32;
-    let raised = match read_own_node_file(fs, dir, disk) {
-        Ok(node) if node.version < version => write_node_file(fs, dir, &NodeFile { version, ..node }),
-        Ok(_) => Ok(()),
-        Err(failed) => Err(failed),
-    };
-
-    match raised {
-        Err(failed) if failed.lacks_space() || is_out_of_file_descriptors(&failed.source) => {
-            tracing::warn!(
-                dir = %dir.display(),
-                error = %failed.source,
-                "cannot upgrade NODE to format version {version} yet, so older releases are not kept out"
-            );
-            Ok(())
-        }
-        raised => raised,
-    }
-}
-
 /// Returns the disk id that the directory got when it was created, or `None` if the id cannot be read.
 pub fn disk_of<F: Fs>(fs: &F, dir: &Path) -> Option<DiskId> {
     read_node_file(fs, dir).ok().map(|node| node.disk)
@@ -195,6 +162,15 @@ pub fn disk_of<F: Fs>(fs: &F, dir: &Path) -> Option<DiskId> {
 /// NODE is missing, damaged or of a later format.
 pub fn read_data_dir_identity<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirIdentity, OpenError> {
     read_node_file(fs, dir).map(|node| node.identity)
+}
+
+/// Returns the earlier format version that the directory's files may have, or `None` if they need no migration.
+///
+/// # Errors
+/// NODE is missing, damaged or of a later format.
+#[doc(hidden)]
+pub fn read_earlier_format<F: Fs>(fs: &F, dir: &Path) -> Result<Option<u32>, OpenError> {
+    read_node_file(fs, dir).map(|node| node.earlier_format())
 }
 
 /// Reads NODE, which must exist.
@@ -243,39 +219,39 @@ pub(crate) fn read_own_node_file<F: Fs>(fs: &F, dir: &Path, disk: DiskId) -> Res
 mod tests {
     use super::*;
 
+    fn sample() -> NodeFile {
+        NodeFile::new(DiskId([0xD5; 16]), DataDirIdentity { cluster: ClusterId([0xC1; 16]), node: NodeId(7) })
+    }
+
     #[test]
     fn the_node_file_matches_the_golden_bytes_and_detects_every_flipped_bit() {
-        let identity = DataDirIdentity { cluster: ClusterId([0xC1; 16]), node: NodeId(7) };
-        let node = NodeFile::new(DiskId([0xD5; 16]), identity);
-        let bytes = node.encode();
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(
-            hex,
-            "524146544e4f44450100000000000000d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5\
-             c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1070000000000000000000000e9927c2a"
-        );
-        assert_eq!(NodeFile::decode(&bytes, Path::new("NODE")).unwrap(), node);
-        for bit in 0..NODE_FILE_LEN * 8 {
-            let mut bad = bytes;
-            bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(NodeFile::decode(&bad, Path::new("NODE")).is_err(), "bit {bit}");
-        }
-        for (format, byte) in [
-            (DataDirFormat::Configurations, 2),
-            (DataDirFormat::Spans, 3),
-            (DataDirFormat::Fourth, 4),
-            (DataDirFormat::Fifth, 5),
-            (DataDirFormat::Sixth, 6),
-            (DataDirFormat::Seventh, 7),
+        let first = NodeFile { version: 1, ..sample() };
+        let ids = "d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1070000000000000000000000";
+        for (node, formats, crc, earlier) in [
+            (first, "0100000000000000", "e9927c2a", Some(1)),
+            (first.migrating(), "0800000001000000", "d26e8486", Some(1)),
+            (sample(), "0800000000000000", "0e8235bb", None),
         ] {
-            let later = NodeFile { version: format as u32, ..node };
-            assert_eq!(later.encode()[8..12], [byte, 0, 0, 0]);
-            assert_eq!(NodeFile::decode(&later.encode(), Path::new("NODE")).unwrap(), later);
+            let bytes = node.encode();
+            let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+            assert_eq!(hex, format!("524146544e4f4445{formats}{ids}{crc}"));
+            assert_eq!(NodeFile::decode(&bytes, Path::new("NODE")).unwrap(), node);
+            assert_eq!((node.earlier_format(), node.migrating().earlier_format()), (earlier, earlier));
+
+            for bit in 0..NODE_FILE_LEN * 8 {
+                let mut bad = bytes;
+                bad[bit / 8] ^= 1 << (bit % 8);
+                assert!(NodeFile::decode(&bad, Path::new("NODE")).is_err(), "bit {bit}");
+            }
         }
-        let unknown = NodeFile { version: 8, ..node }.encode();
+    }
+
+    #[test]
+    fn a_later_format_is_refused() {
+        let unknown = NodeFile { version: 9, ..sample() }.encode();
         let refused = NodeFile::decode(&unknown, Path::new("NODE")).unwrap_err().to_string();
         assert!(
-            refused.contains("version 8, this program reads 7; use the program that wrote it"),
+            refused.contains("version 9, this program reads 8; use the program that wrote it"),
             "{refused}"
         );
     }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use crate::error::OpenError;
 use crate::fs::{DirectoryLockMode, Fs};
 use crate::lsn::Lsn;
-use crate::node_file::{DataDirFormat, DataDirIdentity};
+use crate::node_file::DataDirIdentity;
 use crate::record::{self, FrameReadResult, kind_name};
 use crate::recover::{self, DataDirSurvey, LogCheck, WalkedLog};
 use crate::segment::SEGMENT_HEADER_LEN;
@@ -199,12 +199,6 @@ fn verify_tables<F: Fs>(
 ) -> Result<(), SnapshotError> {
     let tables = TableDir::new(fs.clone(), &survey.dir, survey.node.disk, BlockCache::new(0));
     let names = tables.list()?;
-
-    // A snapshot's first byte says whether it needs tables. But in a format that predates tables, that byte may have
-    // any value.
-    if names.is_empty() && !survey.node.has_format_at_least(DataDirFormat::Fourth) {
-        return Ok(());
-    }
 
     let mut needed = Vec::new();
     if let Some(snapshot) = snapshot {

@@ -52,7 +52,7 @@ async fn init_needs_every_node_under_its_id_and_is_safe_to_race_and_repeat() {
     );
     assert_eq!(one.members().await.map(|members| (members.voters(), members.level)).unwrap(), (3, 2));
     three.put("color", "green").await.unwrap();
-    assert_eq!(cluster_version(&one).await, 7);
+    assert_eq!(cluster_version(&one).await, 8);
     let again = init(&members, DEADLINE).await.unwrap();
     assert_eq!((again.cluster_id, again.created), (first.cluster_id, false));
     assert_eq!(one.get("color").await.unwrap().unwrap().value, "green");

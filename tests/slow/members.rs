@@ -407,7 +407,7 @@ async fn status_does_not_report_a_wiped_member_as_a_voter() {
         ["seat", "level", "speaks", "boot"].map(|field| status["nodes"][at][field].to_string()).join(" ")
     };
     assert_eq!([shown(0), shown(1)], [r#""voter" 2 7 1"#, r#""waiting" null 7 1"#]);
-    assert_eq!(status["cluster_version"], 7);
+    assert_eq!(status["cluster_version"], 8);
 }
 
 /// After a power cut node 2 has lost a write that only node 1 shares, and node 1 is the last to boot.

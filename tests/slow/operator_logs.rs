@@ -71,19 +71,21 @@ fn a_dialled_member_logs_that_the_certificates_do_not_match() {
 
 /// The private map has cluster version 4.
 #[test]
-fn a_rise_of_the_cluster_version_is_logged_once_and_not_again_at_a_restart() {
+fn a_migration_is_logged_once_and_not_again_at_a_restart() {
     let temp = tempfile::tempdir().unwrap();
     let stored = concat!(env!("CARGO_MANIFEST_DIR"), "/released/fixtures/v0_4/directories.tar");
     tar::Archive::new(fs::File::open(stored).unwrap()).unpack(&temp).unwrap();
 
-    for rises in [2, 0] {
+    for migrations in [1, 0] {
         let mut serve =
             raftmap_command(&["serve", "--dir", "private-memory", "--listen", &free_address().to_string()]);
         let node = RunningProcess::start(serve.current_dir(&temp));
-        if rises > 0 {
-            node.wait_for_line("the cluster version has risen to 7");
-        }
         eventually_blocking("readiness", || node.stderr().contains("is ready"));
-        assert_eq!(node.stderr().matches("has risen").count(), rises, "{}", node.stderr());
+        assert_eq!(
+            node.stderr().matches("converted the data of an earlier release").count(),
+            migrations,
+            "{}",
+            node.stderr()
+        );
     }
 }

@@ -19,6 +19,7 @@ mod prerequisites;
 mod rules;
 mod scan;
 mod tiers;
+mod versions;
 
 use std::collections::BTreeSet;
 use std::fs;

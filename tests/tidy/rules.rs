@@ -119,9 +119,17 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     // The four layers of a node, from the bottom up. The replica's tests also run it with the server's inbox and jobs.
     ("src/replica/tests", &["crate", "raftmap_net", "raftmap_storage"]),
     ("src/replica", &["crate::replica", BELOW_THE_NODE]),
+    ("src/migrate", &["crate::migrate", "crate::replica", BELOW_THE_NODE]),
     (
         "src/server",
-        &["crate::server", "crate::replica", "crate::admin::AdminConnection", "crate::clerk", BELOW_THE_NODE],
+        &[
+            "crate::server",
+            "crate::migrate",
+            "crate::replica",
+            "crate::admin::AdminConnection",
+            "crate::clerk",
+            BELOW_THE_NODE,
+        ],
     ),
     (
         "src/hosting",
@@ -160,7 +168,6 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "crate::clerk",
             "crate::kv",
             "crate::raft::membership::configuration",
-            "crate::raft::Version",
             "crate::restore::progress",
             "crate::replica::wall_clock",
             "crate::restore::image_of_live_map",
@@ -178,6 +185,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
         &[
             "crate::restore",
             "crate::kv",
+            "crate::migrate",
             "crate::raft",
             "crate::replica",
             "crate::server",
@@ -229,6 +237,7 @@ const HIDDEN_MODULES: &[&str] = &[
     "raftmap::codec",
     "raftmap::hosting",
     "raftmap::kv",
+    "raftmap::migrate",
     "raftmap::node",
     "raftmap::raft",
     "raftmap::replica",

@@ -156,8 +156,7 @@ impl Clerk {
     /// Readers and watches see each transaction as one change. Dropping the future leaves the first rows stored, and
     /// does not tell how many.
     ///
-    /// At cluster version 1, which has no transactions, the load falls back to independent puts, so a failure may leave
-    /// rows in doubt. `put_many` is slower than a load, and returns a version for each pair. There, a repeated key
+    /// `put_many` is slower than a load, and returns a version for each pair. There, a repeated key
     /// waits for its earlier put.
     ///
     /// ```

@@ -74,6 +74,7 @@ impl RestartPauses {
             | StartError::ForeignFile { .. }
             | StartError::NoMap { .. }
             | StartError::Memory(_)
+            | StartError::NoSpaceToMigrate { .. }
             | StartError::NoHost { .. }
             | StartError::EphemeralStorage { .. }
             | StartError::NotShared { .. } => false,

@@ -57,7 +57,7 @@ impl StateMachine {
             if part.is_tombstones() { PairTree::default() } else { resident.tree(part.space()).clone() }
         });
         let name = TableName { after: 0, ..frozen.name };
-        let whole = FrozenTree { name, trees, bytes: 0, ttls: frozen.ttls.clone(), whole: None };
+        let whole = FrozenTree { name, trees, bytes: 0, floor: frozen.floor.clone(), whole: None };
         self.set_frozen(Some(FrozenTree { whole: Some(whole.into()), ..frozen.clone() }));
     }
 

@@ -12,8 +12,7 @@
 //! Each layer has pairs and *tombstones*, which record that a key was removed. The newest layer that has a key decides.
 //!
 //! [TTLs](super::store::ttl) are stored beside the pairs, in two more *key spaces* of each layer: the *expiries* give
-//! the expiry time of each key, and the *expiry queue* lists the keys by that time. A log below cluster version 5 has no
-//! TTLs in tables, so its TTLs stay in memory until [`StateMachine::allow_ttls_in_tables`] is called.
+//! the expiry time of each key, and the *expiry queue* lists the keys by that time.
 //!
 //! # Example
 //!
@@ -65,8 +64,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftmap_storage::table::{
-    DiskWaitPolicy, KeySpace, RECORD_OVERHEAD_BYTES, ReadAllowance, Table, TableError, TableFormat,
-    TableName, TablePart, TableRecord,
+    DiskWaitPolicy, KeySpace, RECORD_OVERHEAD_BYTES, ReadAllowance, Table, TableError, TableName, TablePart,
+    TableRecord,
 };
 use raftmap_storage::view::View;
 
@@ -81,7 +80,7 @@ use super::machine::StateMachine;
 use super::read_ahead::KeyLookup;
 use super::store::pairs::PairStore;
 use super::store::tree::PairTree;
-use super::store::ttl::{FLOOR_OF_EMPTY_QUEUE, KEYS_EXPIRED_PER_TICK_MAX, TtlLayer};
+use super::store::ttl::{FLOOR_OF_EMPTY_QUEUE, KEYS_EXPIRED_PER_TICK_MAX};
 
 /// The result of anything that may read a table.
 pub type ReadResult<T> = Result<T, TableError>;
@@ -137,19 +136,10 @@ pub struct FrozenTree {
     trees: [PairTree; TablePart::ALL.len()],
     /// The memory of the trees in bytes.
     bytes: u64,
-    /// The state of the TTLs, or `None` if they stay in memory and are not part of this tree.
-    ttls: Option<FrozenTtls>,
-    /// All live records of the map at the freeze, if a merging flush is to take them from memory.
-    whole: Option<Arc<FrozenTree>>,
-}
-
-/// What a frozen tree that holds TTLs must know to write them to a table.
-#[derive(Clone, Debug)]
-struct FrozenTtls {
-    /// The log index at which TTLs were first allowed in tables. See [`FrozenTree::records`] for its use.
-    in_tables_since: u64,
     /// The *floor* of the expiry queue: no TTL in the map has a lower queue key, and so none expires earlier.
     floor: Bytes,
+    /// All live records of the map at the freeze, if a merging flush is to take them from memory.
+    whole: Option<Arc<FrozenTree>>,
 }
 
 impl ImmutableLayers {
@@ -196,15 +186,9 @@ impl FrozenTree {
         &self.trees[part as usize]
     }
 
-    /// Returns the format of the table to write. Only the second format can hold TTLs.
-    pub fn table_format(&self) -> TableFormat {
-        if self.ttls.is_some() { TableFormat::Second } else { TableFormat::First }
-    }
-
-    /// Returns a lower bound of the keys in the expiry queue, or `None` if the tree holds no TTLs. See
-    /// [`Table::expiry_floor`].
+    /// Returns a lower bound of the keys in the expiry queue. See [`Table::expiry_floor`].
     pub fn expiry_floor(&self) -> Option<Bytes> {
-        self.ttls.as_ref().map(|ttls| ttls.floor.clone())
+        Some(self.floor.clone())
     }
 
     /// Returns the name of the table to write.
@@ -228,23 +212,11 @@ impl FrozenTree {
 
     /// Returns the records of the table to write, part by part, and each part in key order. A *part* is the records or
     /// the tombstones of one key space.
-    ///
-    /// The versions of TTLs may be raised. Suppose that entry 50 set a TTL, and that TTLs are allowed in tables from
-    /// entry 250 on. The TTL first appears in the table for 201..=300, with version 250. A member that asks for the
-    /// changes since index 220 thus receives it.
     pub fn records(&self) -> impl Iterator<Item = TableRecord<'_>> {
-        // A TTL that was set while TTLs stayed in memory has no version, and no earlier table holds it. A lagging
-        // member is sent only the records with versions above its own index, and would miss that TTL. So every TTL
-        // counts as set no earlier than the entry that allowed TTLs in tables. That index is clamped to this table's
-        // range, within which all its versions must lie.
-        let TableName { after, through } = self.name;
-        let ttls_set_at = match &self.ttls {
-            Some(ttls) => through.min(ttls.in_tables_since).max(after + 1),
-            None => 0,
-        };
+        // A TTL has no version if it was set before the map had layers, and a table's versions must lie in its range.
+        let version_min = self.name.after + 1;
 
         TablePart::ALL.into_iter().flat_map(move |part| {
-            let version_min = if part.space() == KeySpace::Pairs { 0 } else { ttls_set_at };
             let records = self.tree(part).ascending(&[]);
             records.map(move |(_, record)| TableRecord {
                 part,
@@ -266,7 +238,7 @@ impl PairStore {
     /// Derives the floor of the expiry queue from the tables. The *floor* is a lower bound of the queue's keys, by
     /// which the map can tell without reading the disk that no key has expired yet.
     fn adopt_expiry_floor(&mut self) {
-        let Some(layers) = self.ttl_layers() else { return };
+        let Some(layers) = self.layers.as_ref() else { return };
 
         // Go from the oldest table to the newest. If a table has recorded a floor, that floor holds for the whole map
         // as of that table, and replaces the result so far. Otherwise the table's first queue key may lower the result.
@@ -277,6 +249,11 @@ impl PairStore {
             } else if let Some((first_key, _)) = table.key_range(TablePart::ExpiryQueue) {
                 floor = floor.min(first_key.clone());
             }
+        }
+
+        // A map that was loaded with its TTLs in memory has them in its newest layer.
+        if let Some((_, first)) = self.ttls.queue.records.ascending(&[]).next() {
+            floor = floor.min(Bytes::copy_from_slice(first.key));
         }
 
         Arc::make_mut(&mut self.ttls).floor = floor;
@@ -309,20 +286,6 @@ impl StateMachine {
         self.pairs.layers.is_some()
     }
 
-    /// Stores TTLs in tables along with the pairs, from the last applied entry on. New tables then have
-    /// [`TableFormat::Second`].
-    pub fn allow_ttls_in_tables(&mut self) {
-        if !self.allows_ttls_in_tables() {
-            Arc::make_mut(&mut self.pairs.ttls).in_tables_since = Some(self.applied.index.0);
-        }
-    }
-
-    /// Returns whether TTLs go into tables: see [`allow_ttls_in_tables`](Self::allow_ttls_in_tables).
-    #[inline]
-    pub fn allows_ttls_in_tables(&self) -> bool {
-        self.pairs.ttls.in_tables_since.is_some()
-    }
-
     /// Returns the tables, oldest first.
     pub fn tables(&self) -> &[Table] {
         self.pairs.layers.as_ref().map_or(&[], StorageLayers::tables)
@@ -349,7 +312,7 @@ impl StateMachine {
     }
 
     /// Returns the [`Table::record_bytes`] of a single table that holds the whole map: all keys and values, a fixed
-    /// overhead for each pair, and the TTLs if they go into tables.
+    /// overhead for each pair, and the TTLs.
     pub fn bytes_after_full_merge(&self) -> u64 {
         self.pairs.bytes + self.pairs.length as u64 * RECORD_OVERHEAD_BYTES + self.pairs.ttls.table_bytes()
     }
@@ -433,22 +396,17 @@ impl StateMachine {
             None => Default::default(),
         };
 
-        // Move both key spaces of the TTLs out too, if TTLs go into tables. Otherwise they stay where they are, and the
-        // frozen tree gets empty ones.
-        let (ttls, expiries, queue) = match self.pairs.ttls.in_tables_since {
-            Some(in_tables_since) => {
-                let active = Arc::make_mut(&mut self.pairs.ttls);
-                let ttls = FrozenTtls { in_tables_since, floor: active.floor.clone() };
-                (Some(ttls), std::mem::take(&mut active.expiries), std::mem::take(&mut active.queue))
-            }
-            None => (None, TtlLayer::default(), TtlLayer::default()),
-        };
+        // Move both key spaces of the TTLs out too.
+        let ttls = Arc::make_mut(&mut self.pairs.ttls);
+        let floor = ttls.floor.clone();
+        let expiries = std::mem::take(&mut ttls.expiries);
+        let queue = std::mem::take(&mut ttls.queue);
 
         // `FrozenTree::tree` indexes this array by `TablePart`, so the order must be that of the enum: for each key
         // space, first the records and then the tombstones.
         let trees =
             [pairs, tombstones, expiries.records, expiries.tombstones, queue.records, queue.tombstones];
-        let older = ImmutableLayers::new(Some(FrozenTree { name, trees, bytes, ttls, whole: None }), tables);
+        let older = ImmutableLayers::new(Some(FrozenTree { name, trees, bytes, floor, whole: None }), tables);
         self.pairs.layers =
             Some(StorageLayers { resident, allowance, ..StorageLayers::new(older, name.through) });
     }

@@ -176,7 +176,7 @@ impl StateMachine {
 
     /// Returns whether this map could have a resident copy: it has written a table, and its TTLs go into tables.
     pub fn can_load_resident_copy(&self) -> bool {
-        !self.tables().is_empty() && self.allows_ttls_in_tables()
+        !self.tables().is_empty()
     }
 
     /// Returns whether every pair that was stored since the last freeze sorts after all older pairs.
@@ -198,8 +198,7 @@ impl StateMachine {
         self.pairs.layers.as_ref().is_some_and(|layers| layers.allowance.is_spent())
     }
 
-    /// Freezes a map in memory like [`freeze`](Self::freeze), and keeps its records as the resident copy. The map must
-    /// [allow TTLs in tables](Self::allow_ttls_in_tables).
+    /// Freezes a map in memory like [`freeze`](Self::freeze), and keeps its records as the resident copy.
     pub fn freeze_keeping_resident(&mut self) {
         let PairStore { tree, ttls, .. } = &self.pairs;
         let trees = ResidentTrees([tree, &ttls.expiries.records, &ttls.queue.records].map(PairTree::clone));

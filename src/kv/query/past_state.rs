@@ -52,7 +52,6 @@ impl PastState {
             count => Arc::new(Ttls {
                 expiries: TtlLayer { records: store.first_expiries().clone(), ..store.ttls.expiries.clone() },
                 count,
-                in_tables_since: store.ttls.in_tables_since,
                 ..Ttls::default()
             }),
         };

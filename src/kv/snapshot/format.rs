@@ -9,8 +9,8 @@
 //!
 //! ```text
 //! content := version (1) head pair* session* ttl*
-//!          | 128 + version (1) head tables session* ttl*       the pairs are in the data directory's tables
-//!          | 192 + version (1) head tables session*            so are the TTLs
+//!          | 128 + version (1) head tables session* ttl*       only in stored data: see `migrate::ttls`
+//!          | 192 + version (1) head tables session*            the pairs and TTLs are in the directory's tables
 //! record  := kind (1) body length (4) body            head is kind 1, pair 2, session 3, ttl 4, tables 5
 //! ```
 //!
@@ -24,7 +24,7 @@
 //! | reply   | sequence 8, index of the entry that executed it 8, kind 1, two numbers of 8 each: `CachedReply` |
 //! | ttl     | expiry time 8, key; one record for each pair with a TTL                                  |
 //! | tables  | bytes of all keys and values 8; with the TTLs in tables: bytes of their keys 8;          |
-//! |         | if there are internal keys, which need cluster version 7: their number 8                 |
+//! |         | if there are internal keys: their number 8                                               |
 //!
 //! Pairs and TTLs are sorted by key, sessions by id, replies by sequence. Checksums are left to the enclosing file.
 //!
@@ -280,11 +280,11 @@ pub(in crate::kv) fn encode_ttl_record(out: &mut Vec<u8>, key: &[u8], expires_at
 pub(in crate::kv) fn encode_snapshot_tables_record(
     out: &mut Vec<u8>,
     data_bytes: u64,
-    ttl_key_bytes: Option<u64>,
+    ttl_key_bytes: u64,
     internal_pairs: u64,
 ) {
     let internal_pairs = (internal_pairs > 0).then_some(internal_pairs);
-    let numbers = [data_bytes].into_iter().chain(ttl_key_bytes).chain(internal_pairs);
+    let numbers = [data_bytes, ttl_key_bytes].into_iter().chain(internal_pairs);
     encode_record_header(out, SnapshotRecordKind::Tables, size_of::<u64>() * numbers.clone().count());
     for number in numbers {
         out.put_u64_le(number);

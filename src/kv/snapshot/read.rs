@@ -129,8 +129,7 @@ pub struct SnapshotDecoder {
     /// Whether the finished map has its TTLs in tables, so that the decoder passes TTL records on instead of keeping
     /// them.
     ///
-    /// The constructor sets this. If the content omits its pairs, its tables already exist and leave no choice, so
-    /// `read_version` overwrites this with `omits_ttls`.
+    /// The constructor sets this, and so does a content that omits its TTLs.
     passes_ttls: bool,
     /// From the content's first byte: whether the content has no TTL records, because its TTLs are in tables.
     omits_ttls: bool,
@@ -349,10 +348,7 @@ impl SnapshotDecoder {
         let length = self.head.pairs as usize;
         let bytes = self.data_bytes.unwrap_or(pairs.bytes);
         let internal_length = self.internal_length.unwrap_or(pairs.internal_length);
-        let ttls = Arc::new(Ttls {
-            in_tables_since: self.passes_ttls.then_some(self.head.applied.index.0),
-            ..self.ttls
-        });
+        let ttls = Arc::new(self.ttls);
 
         Ok(StateMachine {
             pairs: PairStore { ttls, length, internal_length, bytes, ..pairs },
@@ -445,7 +441,7 @@ impl SnapshotDecoder {
             [version] if Self::needs_tables(bytes) => {
                 self.omits_pairs = true;
                 self.omits_ttls = Self::has_ttls_in_tables(bytes);
-                self.passes_ttls = self.omits_ttls;
+                self.passes_ttls |= self.omits_ttls;
                 self.read_version(&[version & !(SNAPSHOT_HAS_TABLES_FLAG | SNAPSHOT_TTLS_IN_TABLES_FLAG)])
             }
             [version @ FIRST_SNAPSHOT_FORMAT_VERSION..=NEWEST_SNAPSHOT_FORMAT_VERSION] => {

@@ -163,7 +163,7 @@ impl SnapshotImage {
     /// tree of pairs, so that tree's pages can be released as they are copied.
     fn ttl_reader(&self) -> TtlReader {
         let pairs = self.machine.pairs.clone_allowing_blocking_reads();
-        let layers = pairs.ttl_layers().cloned();
+        let layers = pairs.layers.as_ref().cloned();
         // Build a store that has only what a read of TTLs needs: those in memory, and the older layers if they hold
         // TTLs.
         let store = Box::new(PairStore { layers, ttls: pairs.ttls, ..PairStore::default() });
@@ -178,24 +178,20 @@ impl SnapshotImage {
         start
     }
 
-    /// Returns the short content of a snapshot whose pairs are in tables. It holds the TTLs unless they are in tables
-    /// too.
+    /// Returns the short content of a snapshot whose pairs and TTLs are in tables.
     pub fn into_chunks_without_pairs(mut self) -> SnapshotChunks {
-        let omits_ttls = self.machine.allows_ttls_in_tables();
-
         // The content begins with the version byte, the head, and the sizes of what it omits. The flags are the two
         // highest bits of the version byte, which no version uses, so adding a flag sets its bit.
-        let flags = SNAPSHOT_HAS_TABLES_FLAG + if omits_ttls { SNAPSHOT_TTLS_IN_TABLES_FLAG } else { 0 };
+        let flags = SNAPSHOT_HAS_TABLES_FLAG + SNAPSHOT_TTLS_IN_TABLES_FLAG;
         let mut start = vec![flags + self.machine.version];
         SnapshotHeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);
-        let ttl_key_bytes = if omits_ttls { Some(self.machine.keys_with_ttl_bytes()) } else { None };
+        let ttl_key_bytes = self.machine.keys_with_ttl_bytes();
         let internal_pairs = self.machine.pairs.internal_length as u64;
         encode_snapshot_tables_record(&mut start, self.machine.data_bytes(), ttl_key_bytes, internal_pairs);
 
-        // The sessions follow, and perhaps the TTLs, but no pairs.
+        // Only the sessions follow.
         self.machine.pairs.tree = PairTree::default();
-        let ttls = if omits_ttls { None } else { Some(self.ttl_reader()) };
-        SnapshotChunks { ttls, ..SnapshotChunks::new(start, self.machine) }
+        SnapshotChunks::new(start, self.machine)
     }
 
     /// Returns the BLAKE3 hash of the content.

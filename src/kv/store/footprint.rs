@@ -151,12 +151,6 @@ impl WriteOperation<'_> {
 }
 
 impl StateMachine {
-    /// Returns the part of the [`footprint`](Self::footprint) that is due to TTLs that must stay in memory, as they
-    /// do in stored data below cluster version 5.
-    pub(crate) fn ttl_bytes(&self) -> u64 {
-        if self.allows_ttls_in_tables() { 0 } else { self.pairs.ttl_footprint() }
-    }
-
     /// Returns the map's size as the quota counts it: the bytes of all keys and values, plus the overhead of each pair
     /// and each TTL.
     pub fn footprint(&self) -> u64 {

@@ -16,11 +16,10 @@
 //!
 //! # Layers
 //!
-//! A map with tables keeps its older pairs in [layers](crate::kv::layers). From cluster version 5 on, the layers hold
-//! both key spaces too. Removing a record then leaves a [tombstone](crate::kv::layers). Until then, all TTLs stay in
-//! memory.
+//! A map with tables keeps its older pairs in [layers](crate::kv::layers). The layers hold both key spaces too, and
+//! removing a record then leaves a [tombstone](crate::kv::layers).
 //!
-//! Most functions therefore have two paths, between which `PairStore::ttl_layers` chooses:
+//! Most functions therefore have two paths, depending on whether the map has layers:
 //!
 //! |                       | all TTLs in memory | TTLs in layers                            |
 //! |-----------------------|--------------------|-------------------------------------------|
@@ -108,12 +107,6 @@ pub(in crate::kv) struct Ttls {
     pub(in crate::kv) set_count: u64,
     /// A lower bound of the keys in the queue. A floor that is too low costs a needless tick, but changes no outcome.
     pub(in crate::kv) floor: Bytes,
-    /// The log index from which on TTLs go into tables, or `None` while they stay in memory.
-    ///
-    /// A member that lags catches up by receiving the records whose version is above its own applied index. TTLs that
-    /// were set before this index have no version, so the first table with TTLs gives them this index as their version.
-    /// A member that is further behind thus receives all of them.
-    pub(in crate::kv) in_tables_since: Option<u64>,
     /// The keys that a client keeps alive by renewing their TTLs, such as locks, with their expiry times. See
     /// [`leftovers`](crate::kv::leftovers). This is not replicated state.
     pub(in crate::kv) leased: OrdMap<CompactKey, (LeaseKind, LogTime)>,
@@ -160,7 +153,6 @@ impl Default for Ttls {
             key_bytes: 0,
             set_count: 0,
             floor: FLOOR_OF_EMPTY_QUEUE,
-            in_tables_since: None,
             leased: OrdMap::new(),
         }
     }
@@ -252,30 +244,18 @@ impl Ttls {
         }
     }
 
-    /// Returns the bytes that the records of all TTLs take in one table, or 0 while TTLs stay in memory.
+    /// Returns the bytes that the records of all TTLs take in one table.
     pub(in crate::kv) fn table_bytes(&self) -> u64 {
-        if self.in_tables_since.is_none() {
-            return 0;
-        }
         ttl_table_bytes(self.count as u64, self.key_bytes)
     }
 
-    /// Returns the memory in bytes that the next flush moves to a table, or 0 while TTLs stay in memory.
+    /// Returns the memory in bytes that the next flush moves to a table.
     pub(in crate::kv) fn unflushed_bytes(&self) -> u64 {
-        if self.in_tables_since.is_none() {
-            return 0;
-        }
         self.expiries.memory_bytes + self.queue.memory_bytes
     }
 }
 
 impl PairStore {
-    /// Returns the older layers that hold TTLs, or `None` if all TTLs are in memory.
-    #[inline]
-    pub(in crate::kv) fn ttl_layers(&self) -> Option<&StorageLayers> {
-        if self.ttls.in_tables_since.is_some() { self.layers.as_ref() } else { None }
-    }
-
     /// Returns the expiry time of `key`, or `None` if it has no TTL.
     pub(in crate::kv) fn expiry(&self, key: &[u8]) -> ReadResult<Option<LogTime>> {
         Ok(self.find_expiry(key)?.map(|found| found.expires_at))
@@ -291,7 +271,7 @@ impl PairStore {
             return Ok(Some(FoundExpiry { expires_at: decode_expiry(found.value), is_in_table: false }));
         }
 
-        let Some(layers) = self.ttl_layers() else { return Ok(None) };
+        let Some(layers) = self.layers.as_ref() else { return Ok(None) };
         let Some(found) = layers.find_below(KeySpace::Expiries, &self.ttls.expiries.tombstones, key)? else {
             return Ok(None);
         };
@@ -328,7 +308,7 @@ impl PairStore {
 
     /// Changes the expiry time of `key` from `previous` to `expires_at`, as a change of the current entry.
     fn replace_expiry(&mut self, key: &[u8], previous: Option<LogTime>, expires_at: Option<LogTime>) {
-        let index = self.ttl_layers().map(|layers| layers.index);
+        let index = self.layers.as_ref().map(|layers| layers.index);
         Arc::make_mut(&mut self.ttls).replace(key, previous, expires_at, index);
 
         let Some(layers) = &mut self.layers else { return };
@@ -361,7 +341,7 @@ impl PairStore {
         // Without layers, the tree's first key is the head of the queue. With layers, the head may be in a table.
         let first = self.ttls.queue.records.page_for(&[]).and_then(|page| page.pairs().next());
         let queue_key = match first {
-            Some(first) if self.ttl_layers().is_none() => first.key,
+            Some(first) if self.layers.as_ref().is_none() => first.key,
             Some(_) | None => &self.ttls.floor[..],
         };
         Some(split_queue_key(queue_key).0)
@@ -409,7 +389,7 @@ impl PairStore {
     /// Passes the keys of the queue to `take` in order, until it returns `false`. A key after `now` may be a removed one.
     fn walk_queue(&self, now: LogTime, mut take: impl FnMut(&[u8]) -> bool) -> ReadResult<()> {
         // Without layers, or with a resident copy of them, the whole queue is one tree.
-        let Some(layers) = self.ttl_layers().and(self.layers_to_read()) else {
+        let Some(layers) = self.layers.as_ref().and(self.layers_to_read()) else {
             let resident = self.resident().map(|resident| resident.tree(KeySpace::ExpiryQueue));
             let queue = resident.unwrap_or(&self.ttls.queue.records);
             queue.ascending(&self.ttls.floor).all(|(_, record)| take(record.key));
@@ -468,7 +448,7 @@ impl PairStore {
         start: &[u8],
         keys_max: usize,
     ) -> ReadResult<Vec<(Bytes, LogTime)>> {
-        let Some(layers) = self.ttl_layers().and(self.layers_to_read()) else {
+        let Some(layers) = self.layers.as_ref().and(self.layers_to_read()) else {
             let resident = self.resident().map(|resident| resident.tree(KeySpace::Expiries));
             let records = resident.unwrap_or(&self.ttls.expiries.records).ascending(start).take(keys_max);
             return Ok(records

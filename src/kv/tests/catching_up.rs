@@ -11,8 +11,7 @@ use raftmap_storage::model::{ModelFs, PowerCutEffect};
 use raftmap_storage::random::SplitMix64;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{
-    BlockCache, MergedTableView, Table, TableDir, TableFormat, TableName, TablePart, TableRecord,
-    TombstonePolicy,
+    BlockCache, MergedTableView, Table, TableDir, TableName, TablePart, TableRecord, TombstonePolicy,
 };
 use raftmap_storage::types::DiskId;
 
@@ -26,8 +25,6 @@ const STEPS: u32 = 1_000;
 struct CommittedLog {
     requests: Vec<Request>,
     states: Vec<StateMachine>,
-    /// The entry from which on TTLs go into tables.
-    upgrade_index: u64,
 }
 
 /// A snapshot's content without pairs. Index 0 stands for none.
@@ -80,8 +77,8 @@ fn table_dir(fs: &ModelFs) -> TableDir<ModelFs> {
 }
 
 impl CommittedLog {
-    fn new(upgrade_index: u64) -> Self {
-        Self { requests: Vec::new(), states: vec![StateMachine::new(SMALL_LIMITS)], upgrade_index }
+    fn new() -> Self {
+        Self { requests: Vec::new(), states: vec![StateMachine::new(SMALL_LIMITS)] }
     }
 
     /// The entry at `index`, which is committed now if it is the next. Log time is the index.
@@ -121,7 +118,7 @@ impl Snapshot {
         if self.index == 0 {
             return StateMachine::new(SMALL_LIMITS);
         }
-        let mut restore = SnapshotDecoder::without_keeping_pairs();
+        let mut restore = SnapshotDecoder::without_keeping_ttls();
         restore.feed(&self.content).unwrap();
         restore.finish_on_tables(tables).unwrap().clone_allowing_blocking_reads()
     }
@@ -156,9 +153,6 @@ impl Member {
     fn apply(&mut self, history: &mut CommittedLog, random: &mut SplitMix64) {
         let index = self.applied() + 1;
         self.map.apply(Position::new(index, 1), history.proposal(index, random)).unwrap();
-        if index == history.upgrade_index {
-            self.map.allow_ttls_in_tables();
-        }
     }
 
     /// Freezes the tree, or writes the frozen one. An install may have come in between.
@@ -218,9 +212,6 @@ impl Member {
             Err(SnapshotError::Mismatch { .. }) => return,
             writer => writer.unwrap(),
         };
-        if SnapshotDecoder::has_ttls_in_tables(&snapshot.content) {
-            writer.set_format(TableFormat::Second);
-        }
         for (part, key, value, version) in records {
             writer.add(TableRecord { part, key: &key, value: &value, version }).unwrap();
         }
@@ -264,11 +255,7 @@ impl Member {
 }
 
 fn run_seed(seed: u64) {
-    let (mut random, mut history, mut tally) = (
-        SplitMix64(seed),
-        CommittedLog::new([1, 30, 90, u64::MAX][seed as usize % 4]),
-        StepCounts::default(),
-    );
+    let (mut random, mut history, mut tally) = (SplitMix64(seed), CommittedLog::new(), StepCounts::default());
     let mut members = [(); 3].map(|()| Member::on_new_disk());
     let mut transfers = [None, None, None];
     for _ in 0..STEPS {

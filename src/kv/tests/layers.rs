@@ -55,7 +55,6 @@ impl LayeredMap {
 
         let through = frozen.name().through;
         let mut writer = self.dir.create(TableName { after: 0, through }, through).unwrap();
-        writer.set_format(frozen.table_format());
         writer.set_expiry_floor(frozen.expiry_floor());
         frozen.for_each_live_record(self.map.tables(), |record| Ok(writer.add(record)?)).unwrap();
         let table = writer.publish().unwrap();
@@ -69,7 +68,7 @@ impl LayeredMap {
         self.flush();
         self.freeze();
         self.flush();
-        let mut restore = SnapshotDecoder::without_keeping_pairs();
+        let mut restore = SnapshotDecoder::without_keeping_ttls();
         self.map
             .snapshot_image()
             .into_chunks_without_pairs()
@@ -103,7 +102,7 @@ impl LayeredMap {
     /// Takes a random step in the life of a resident copy. Returns whether the map has adopted one.
     fn change_copy_at_random(&mut self, rng: &mut SplitMix64) -> bool {
         let map = &mut self.map;
-        if !map.has_tables() && map.allows_ttls_in_tables() {
+        if !map.has_tables() {
             map.freeze_keeping_resident();
             *map = map.clone_allowing_blocking_reads();
         }
@@ -130,7 +129,6 @@ impl LayeredMap {
 
 pub(super) fn write_table(dir: &TableDir<ModelFs>, frozen: &FrozenTree) -> Table {
     let mut writer = dir.create(frozen.name(), frozen.tombstone_horizon_index()).unwrap();
-    writer.set_format(frozen.table_format());
     writer.set_expiry_floor(frozen.expiry_floor());
     frozen.records().for_each(|record| writer.add(record).unwrap());
     let table = writer.publish().unwrap();
@@ -192,7 +190,6 @@ fn play_random_requests(seed: u64, has_copies: bool) {
     let (mut rng, mut model) = (SplitMix64(seed), Model::default());
     let (mut layered, mut plain) =
         (LayeredMap::new(SMALL_LIMITS, [0, 1 << 20][seed as usize % 2]), StateMachine::new(SMALL_LIMITS));
-    let upgrade_index = [1, 300, 300, u64::MAX][seed as usize % if has_copies { 3 } else { 4 }];
     let mut copies = 0;
     for index in 1..1_200 {
         let proposal = Proposal { at: LogTime(index * 9), request: random_request(&mut rng, &model) };
@@ -214,9 +211,6 @@ fn play_random_requests(seed: u64, has_copies: bool) {
         assert_eq!(outcome, model.apply(&SMALL_LIMITS, &proposal), "entry {index}: {proposal:?}");
         plain.apply_bytes(position, &encoded, |key, it| plain_changes.push(change(key, it))).unwrap();
         assert!(!is_observed || changes == plain_changes, "entry {index}: {changes:?}, {plain_changes:?}");
-        if index == upgrade_index {
-            layered.map.allow_ttls_in_tables();
-        }
         if layered.change_layers_at_random(&mut rng) {
             plain = restore_in_chunks(&snapshot_bytes(&plain.snapshot_image()), 100).unwrap();
             model.forget_fingerprints();
@@ -328,7 +322,6 @@ fn a_snapshot_with_its_ttls_in_tables_has_only_their_count_and_their_key_bytes()
     let mut layered = LayeredMap::new(SMALL_LIMITS, 0);
     layered.commit(Transaction::new().put_for("key", "value", Duration::from_millis(7)));
     let with_pairs = snapshot_bytes(&layered.map.snapshot_image());
-    layered.map.allow_ttls_in_tables();
     layered.restart();
     let content: Vec<u8> =
         layered.map.snapshot_image().into_chunks_without_pairs().flat_map(Result::unwrap).collect();
@@ -343,7 +336,6 @@ fn a_snapshot_with_its_ttls_in_tables_has_only_their_count_and_their_key_bytes()
 /// Keys that are in a table, each with this TTL.
 fn map_with_keys_in_a_table(count: u32, ttl: Duration) -> LayeredMap {
     let mut layered = LayeredMap::new(Limits::default(), 0);
-    layered.map.allow_ttls_in_tables();
     layered.commit((0..count).fold(Transaction::new(), |all, it| all.put_for(format!("{it:04}"), "", ttl)));
     layered.restart();
     layered

@@ -239,7 +239,7 @@ impl Model {
             assert_eq!(left, Some(end.saturating_sub(self.time)));
         }
         let earliest = self.expiries.values().min().copied().map(LogTime);
-        match map.has_tables() && map.allows_ttls_in_tables() {
+        match map.has_tables() {
             true => assert!(
                 map.next_key_expiry() <= earliest && map.next_key_expiry().is_some() == earliest.is_some()
             ),

@@ -1,6 +1,6 @@
 //! Says which [leadership](super) wrote each index of a log, including the part that a snapshot has replaced.
 //!
-//! For example, with the list (0, unnamed), (3, A), (90, B), the entries 1 and 2 are from before cluster version 6, A
+//! For example, with the list (0, unnamed), (3, A), (90, B), the entries 1 and 2 were written without an id, A
 //! wrote 3 to 89, and B wrote all later ones. The list forgets its oldest items, and then knows nothing of their indexes.
 
 use raftmap_storage::types::{Entry, Index};
@@ -25,7 +25,7 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// Stands for all leaders from before cluster version 6. That two logs have it in common proves nothing.
+    /// Stands for all leaders that wrote no id. That two logs have it in common proves nothing.
     pub const UNNAMED: Self = Self { first: Index(0), id: 0 };
 
     /// Returns the leadership that `entry` begins, if the entry is a no-op with an id.

@@ -4,7 +4,7 @@
 //! of a majority are rolled back: they elect leaders for the same terms again, and write a second *history*. A member
 //! that still has the first would take the new entries, or the changes to a map, on top of its own.
 //!
-//! So from cluster version 6 on, each *leadership*, the time for which one node leads, has a random id. The id is in the
+//! So each *leadership*, the time for which one node leads, has a random id. The id is in the
 //! leader's first entry, and snapshots keep the latest ids ([`leaderships`]). Two logs that have the same leadership at
 //! an index are equal up to that index. Three rules use that:
 //!

@@ -5,7 +5,7 @@
 //!
 //! - The two nodes have [compared](super::comparison) their logs on this connection.
 //! - The leader's process remembers that the member has held the committed log up to the base. A rollback ends the
-//!   process, and that memory with it. This proof needs no ids, so it also serves a stored log below cluster version 6.
+//!   process, and that memory with it.
 //!
 //! The receiver checks each snapshot too. Even one that is not installed leaves its table in the directory, which the
 //! map adopts when it gets that far. So the check is repeated until the commit index has reached the snapshot.
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use raftmap_storage::types::{Index, NodeId};
 
 use super::OtherHistory;
-use super::leaderships::Leaderships;
+use super::leaderships::{Leadership, Leaderships};
 use crate::raft::Raft;
 use crate::raft::core::RaftCore;
 use crate::raft::membership::configuration::{Configuration, Incarnation};
@@ -85,8 +85,14 @@ impl Raft {
         }
     }
 
-    /// Returns the index up to which `member` is proven to have this node's history.
-    pub fn shared_history_with(&mut self, member: Incarnation) -> Index {
+    /// Returns the index up to which `member` is proven to have this node's history, for sending it the changes after `base`.
+    ///
+    /// Returns 0 unless the leadership of `base` has an id. Tables from before the ids may not record which TTLs were removed.
+    pub fn shared_history_with(&mut self, member: Incarnation, base: Index) -> Index {
+        if self.core.leaderships.at(base).is_none_or(|leadership| leadership == Leadership::UNNAMED) {
+            return Index(0);
+        }
+
         self.remember_progress();
         let compared = self.core.hellos.get(&member.id).map_or(Index(0), |hello| hello.shared_through);
         compared.max(self.core.greetings.others.held_by(member))

@@ -25,8 +25,7 @@
 //!
 //! - A *joiner* is a node that asks to become a member. It asks either for a vote (`JoinerWantedRole::Vote`), or only
 //!   for a copy of the map (`JoinerWantedRole::Copy`), which makes it a *learner*.
-//! - A log that an earlier release has left at an *outdated* cluster version is [raised](super::upgrade) before any other
-//!   step. At version 1 the membership is *static*: the log's first entry lists the voters, without disk ids.
+//! - A *static* configuration [gets its disk ids](super::static_voters) before any other step.
 //! - *Joint consensus* is the phase of a change in which every decision needs a majority of the old voters and a
 //!   majority of the new voters. The old voters are *outgoing*. Those that are no longer members are *leaving*.
 //! - A configuration's `closed` set holds the ids that an operator has removed, and that may not rejoin.
@@ -37,7 +36,6 @@ use raftmap_storage::types::NodeId;
 use super::configuration::{Address, BAN_LIST_MAX, Configuration, MEMBERS_MAX, Member, Role};
 use super::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::ChangeError;
-use crate::raft::Version;
 use crate::raft::core::RaftCore;
 use crate::raft::role::leader::{Leader, QuorumProbe};
 use crate::raft::role::progress::FollowerProgress;
@@ -63,8 +61,8 @@ impl Leader {
                 wanted => wanted?,
             },
             AdminRequest::Lead(to) => return self.transfer_on_request(core, *to),
-            _ if core.configuration().cluster_version.is_outdated() => {
-                Some(self.raised_configuration(core, &self.voters_given_up_by(core, admin_request))?)
+            _ if core.configuration().is_static() => {
+                Some(self.with_disk_ids(core, &self.voters_given_up_by(core, admin_request))?)
             }
             // A leaving voter's vote is needed until the joint configuration ends.
             AdminRequest::Remove(id) if core.configuration().leaving().any(|(leaving, _)| leaving == id) => {
@@ -125,7 +123,7 @@ impl Leader {
         }
 
         // A change of voters goes through joint consensus, which needs both the old and the new voters to respond.
-        if next.cluster_version == before.cluster_version && !next.voters().eq(before.voters()) {
+        if before.has_disk_ids() && !next.voters().eq(before.voters()) {
             next.outgoing = before.incoming_voters();
         }
         if next.is_joint() {
@@ -174,14 +172,6 @@ impl Leader {
         Err(self.change_in_progress_error(core))
     }
 
-    /// Returns the voters of version 1 without which the log is raised for `admin_request`. Only one voter can be removed
-    /// at a time, and none before the raise, so the removal of one missing voter gives up all of them.
-    fn voters_given_up_by(&self, core: &RaftCore, admin_request: &AdminRequest) -> Vec<NodeId> {
-        let missing = self.missing_static_voters(core);
-        let removes_missing = matches!(admin_request, AdminRequest::Remove(id) if missing.contains(id));
-        if removes_missing { missing } else { Vec::new() }
-    }
-
     /// Returns the next configuration towards making the joiner a member, or `None` if the joiner already is a member
     /// as requested.
     fn with_joiner(
@@ -191,15 +181,8 @@ impl Leader {
     ) -> Result<Option<Configuration>, AdminError> {
         let configuration = core.configuration();
         let incarnation = joiner.incarnation;
-        if joiner.max_protocol < configuration.cluster_version.max(Version::OLDEST_RUNNING) {
-            return Err(AdminError::Older { ids: vec![incarnation.id] });
-        }
-
-        if configuration.cluster_version.has_static_membership() {
-            return self.with_joiner_at_version_1(core, joiner);
-        }
-        if configuration.cluster_version.is_outdated() {
-            return self.raised_configuration(core, &[]).map(Some);
+        if configuration.is_static() {
+            return self.with_joiner_among_static_voters(core, joiner);
         }
 
         match configuration.disk_of(incarnation.id) {
@@ -217,43 +200,6 @@ impl Leader {
             // Either the id is unused, or the joiner has a log and so is an earlier incarnation, which is refused.
             Some(_) | None => with_new_member(configuration, joiner).map(Some),
         }
-    }
-
-    /// Handles a join request while the membership is still static. Returns `None` if the joiner is an initial member,
-    /// and otherwise the raised configuration, to which a later request can add the joiner.
-    fn with_joiner_at_version_1(
-        &self,
-        core: &RaftCore,
-        joiner: &JoinRequest,
-    ) -> Result<Option<Configuration>, AdminError> {
-        // A joiner with an origin has a log. It is either an initial member, or belongs to another cluster.
-        let incarnation = joiner.incarnation;
-        if joiner.origin.is_some() {
-            if core.configuration().contains_incarnation(incarnation) {
-                return Ok(None);
-            }
-            return Err(AdminError::Foreign);
-        }
-
-        // The request shows an empty log, but may be outdated:
-        //
-        // 1. Node 3 runs release 0.8.0, starts with an empty log, and sends a join request.
-        // 2. That release writes the bootstrap entry by its list of peers, and so node 3 becomes an initial member.
-        // 3. The old request reaches this leader, which must not replace node 3.
-        //
-        // The leader recognizes this case because it keeps hearing from the joiner's disk. A node whose log stays empty
-        // falls silent instead, and is replaced below.
-        let heard_disk = self.peers.get(&incarnation.id).and_then(FollowerProgress::last_heard_disk_id);
-        if heard_disk == Some(incarnation.disk) && !self.is_replaceable(core, incarnation.id) {
-            return Ok(None);
-        }
-
-        // The joiner takes the place of the voter with its own id, and of the voter that it asks to replace. Both may
-        // be gone for good, so pass them as `lost`: the configuration is then built even without their disk ids.
-        self.check_id_is_free(core, incarnation.id)?;
-        let replacing = joiner.wanted_role.member_to_replace();
-        let lost: Vec<NodeId> = replacing.into_iter().chain([incarnation.id]).collect();
-        self.raised_configuration(core, &lost).map(Some)
     }
 
     /// Returns the role that a joiner asks for, but without the member to replace if that request may be outdated.
@@ -281,7 +227,7 @@ impl Leader {
 
     /// Checks that a new incarnation may take node id `id`. It may if the id is unused, or if its current incarnation
     /// has been silent for long enough.
-    fn check_id_is_free(&self, core: &RaftCore, id: NodeId) -> Result<(), AdminError> {
+    pub(super) fn check_id_is_free(&self, core: &RaftCore, id: NodeId) -> Result<(), AdminError> {
         let heard = if id == core.id() {
             Some(core.now)
         } else {
@@ -405,7 +351,7 @@ fn configuration_without(
 fn with_new_member(configuration: &Configuration, joiner: &JoinRequest) -> Result<Configuration, AdminError> {
     let incarnation = joiner.incarnation;
 
-    // Refuse a log of another cluster. A log of cluster version 1 has no origin yet, and reports all zeros. Such a log
+    // Refuse a log of another cluster. A static configuration has no origin yet, and reports all zeros. Such a log
     // may be this cluster's, so it passes here, and is refused further down.
     if joiner.origin.is_some_and(|origin| origin != configuration.origin && origin != [0; 32]) {
         return Err(AdminError::Foreign);
@@ -444,7 +390,7 @@ fn changed_configuration(
 
 impl JoinerWantedRole {
     /// Returns the voter that the joiner wants to replace, if any.
-    fn member_to_replace(self) -> Option<NodeId> {
+    pub(super) fn member_to_replace(self) -> Option<NodeId> {
         match self {
             Self::Vote { replacing } => replacing,
             Self::Copy => None,

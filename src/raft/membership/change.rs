@@ -7,9 +7,8 @@
 //! On every tick, [`Leader::advance_membership`] takes the first of these steps that is due:
 //!
 //! 1. End joint consensus, once the joint configuration is committed.
-//! 2. [Raise](super::upgrade) a log that an earlier release has left at an outdated cluster version.
+//! 2. Give [static voters](super::static_voters) their disk ids.
 //! 3. Promote the *joiners* (members that wait for a vote) that have caught up, which starts joint consensus.
-//! 4. Raise the cluster version further, if all members support a later one.
 //!
 //! If a step would remove the leader, the leader transfers leadership instead. Every step depends only on the log and
 //! the followers' responses, so the next leader continues where this leader stopped.
@@ -30,7 +29,6 @@ use raftmap_storage::types::{Index, NodeId, Position};
 
 use super::configuration::{BAN_LIST_MAX, Configuration, Incarnation, Role};
 use crate::raft::ChangeError;
-use crate::raft::Leadership;
 use crate::raft::core::RaftCore;
 use crate::raft::quorum;
 use crate::raft::role::leader::{Leader, inflight_limits};
@@ -70,37 +68,17 @@ impl Leader {
             return Err(ChangeError::LeaderLeaves);
         }
 
-        // This term's no-op has no id if it was appended below version 6. The entry that raises the version has one.
-        let mut next = next.clone();
-        if next.cluster_version.names_leaderships()
-            && !core.configuration().cluster_version.names_leaderships()
-        {
-            let first = core.log.last().index.next();
-            next.leaderships = Some(Leadership { first, id: core.random.random_id() }.into());
-        }
-
         // A sole member whose log takes no more entries may not have stored its term, and so must not tell of it.
         if core.is_disk_exhausted() && self.peers.is_empty() && next.members.len() > 1 {
             return Err(ChangeError::UnderWay);
         }
 
-        // At cluster version 1, configurations have no *origin*: the 32 bytes that identify the cluster's history, and
-        // that begin with the cluster id. So the configuration that ends version 1 must be given one here.
-        let position = if core.configuration().cluster_version.has_static_membership() {
-            // An earlier leader may have logged a cluster id in an ordinary entry, and the origin must keep that id.
-            // `core.cluster_id` shows it only once the entry is applied, so wait until this term's no-op is applied.
-            if core.applied < self.first {
-                return Err(ChangeError::UnderWay);
-            }
-
-            let origin = match core.cluster_id {
-                Some(id) => id.concat_with_parent_id(None),
-                None => core.random.random_cluster_origin(),
-            };
-            self.append(core, Configuration { origin, ..next }.encode()?)
+        let payload = if core.configuration().is_static() {
+            self.with_origin_and_leadership(core, next).ok_or(ChangeError::UnderWay)?.encode()?
         } else {
-            self.append(core, next.encode()?)
+            next.encode()?
         };
+        let position = self.append(core, payload);
 
         self.sync_peers_with_configuration(core);
 
@@ -137,18 +115,17 @@ impl Leader {
         }
     }
 
-    /// Takes the automatic membership steps. Called once per tick, and for an outdated log also when entries are applied.
+    /// Takes the automatic membership steps. Called once per tick, and for a static configuration also when entries are applied.
     pub(in crate::raft) fn advance_membership(&mut self, core: &mut RaftCore) {
         if !self.may_append_configuration(core) {
             return;
         }
 
         // Find the step that is due, if any.
-        let configuration = core.configuration();
-        let next = if configuration.is_joint() || !configuration.cluster_version.is_outdated() {
-            self.next_configuration(core).or_else(|| self.upgraded_configuration(core))
+        let next = if core.configuration().is_static() {
+            self.with_disk_ids(core, &[]).ok()
         } else {
-            self.raised_configuration(core, &[]).ok()
+            self.next_configuration(core)
         };
         let Some(next) = next else { return };
 

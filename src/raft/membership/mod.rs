@@ -5,8 +5,7 @@
 //! - [`request`] defines the requests that operators and joining nodes send to the leader.
 //! - `admit` turns such a request into the next configuration.
 //! - `change` appends configurations, and takes the steps that follow by themselves.
-//! - `version` defines the cluster version, which says what features all members understand.
-//! - `upgrade` decides when the leader raises that version.
+//! - `static_voters` gives disk ids to the voters of a bootstrap entry.
 //! - `waiting` describes what a change is waiting for.
 
 pub(super) mod admit;
@@ -14,6 +13,6 @@ pub(super) mod change;
 pub mod configuration;
 pub mod history;
 pub mod request;
-mod upgrade;
+mod static_voters;
 pub(crate) mod version;
 mod waiting;

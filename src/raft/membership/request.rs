@@ -10,7 +10,6 @@ use raftmap_storage::types::{DiskId, NodeId};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::configuration::{Address, Incarnation};
-use crate::raft::Version;
 
 /// The text of [`AdminError::UnderWay`] during a leadership transfer. It must not change, because clients
 /// recognize it.
@@ -41,8 +40,6 @@ pub enum AdminRequest {
 pub struct JoinRequest {
     /// The joiner's node id, and the id of its data directory.
     pub incarnation: Incarnation,
-    /// The newest protocol version that the joiner supports.
-    pub max_protocol: Version,
     /// The address at which the other members can reach the joiner.
     pub address: Address,
     /// The role that the joiner requests.

@@ -106,7 +106,7 @@ impl Leader {
         // Keep all entries until the followers' first responses show what they need.
         core.log.set_retained_from(Some(Index(0)));
 
-        let no_op = if core.configuration().cluster_version.names_leaderships() {
+        let no_op = if core.configuration().has_disk_ids() {
             entry::named_no_op_payload(core.random.random_id())
         } else {
             entry::no_op_payload()

@@ -46,7 +46,6 @@ use super::remembered::{
 use super::suspicion::Suspicion;
 use super::wait::StartupCheck;
 use super::witness::{Witnessed, WitnessedMembers};
-use crate::raft::Version;
 use crate::raft::core::RaftCore;
 use crate::raft::membership::configuration::Incarnation;
 use crate::raft::message::MessageBody;
@@ -62,7 +61,7 @@ pub struct Greeting {
     pub last: Position,
     /// The incoming and outgoing voters in the sender's newest configuration.
     pub voters: Vec<Incarnation>,
-    /// What the sender remembers of the requester's data directory. Set only if the cluster version allows a stale
+    /// What the sender remembers of the requester's data directory. Set only if the configuration allows a stale
     /// directory to be rebuilt.
     pub known: Option<RememberedPeerProgress>,
     /// The part that needs protocol 7.
@@ -159,10 +158,10 @@ impl RaftCore {
         committed.min(self.disk.durable_index())
     }
 
-    /// Remembers that `leader` holds the log up to `commit`, the commit index in its heartbeat. Does nothing at cluster
-    /// version 1, where a stale directory cannot be rebuilt.
+    /// Remembers that `leader` holds the log up to `commit`, the commit index in its heartbeat. Does nothing under a
+    /// static configuration, where a stale directory cannot be rebuilt.
     pub(in crate::raft) fn remember_leader_log(&mut self, leader: Incarnation, commit: Index) {
-        if self.configurations.newest_irrevocable(self.committed).cluster_version.has_dynamic_membership() {
+        if self.configurations.newest_irrevocable(self.committed).has_disk_ids() {
             self.peers_with_record(leader).record_peer_leader_commit(leader, commit);
         }
     }
@@ -192,17 +191,17 @@ impl RaftCore {
         self.send(other, MessageBody::GreetingRequest { start: self.config.start });
     }
 
-    /// Returns the testimony for `peer`, or `None` if its protocol has none.
-    fn testimony_for(&self, peer: Incarnation) -> Option<Testimony> {
+    /// Returns the testimony for `peer`.
+    fn testimony_for(&self, peer: Incarnation) -> Testimony {
         let is_suspect = self.greetings.suspicion.is_some();
         let last = self.log.last().index;
-        self.hellos.get(&peer.id)?.max_protocol.has_witnesses().then(|| Testimony {
+        Testimony {
             seen: self.greetings.witnessed.get(&peer).copied().unwrap_or_default(),
             is_intact: !is_suspect && self.greetings.has_known_leader,
             run: (self.greetings.is_run_counted && !is_suspect).then_some(self.config.start),
             last_leadership: self.leaderships.at(last),
             last_checksum: self.log.checksum_in_memory(last),
-        })
+        }
     }
 
     /// Checks, as the leader, that a peer's `last` entry is not one that this leadership has written and forgotten. That
@@ -219,8 +218,7 @@ impl RaftCore {
 }
 
 impl Raft {
-    /// Records that `incarnation` has connected from `address`, and supports protocol versions up to `max_protocol`.
-    /// Asks the peer for its greeting.
+    /// Records that `incarnation` has connected from `address`. Asks the peer for its greeting.
     ///
     /// After this call, the caller must not pass in a [`MessageBody::GreetingRequest`] from an earlier connection.
     /// Otherwise a healthy member could be rebuilt needlessly:
@@ -229,12 +227,7 @@ impl Raft {
     /// 2. The peer's disk is full, so it cannot store a higher boot counter. Its two runs have the same counter.
     /// 3. The old request arrives late. This node cannot tell that its run has ended, and takes that run for a second
     ///    running copy of the peer's directory.
-    pub fn on_peer_connected(
-        &mut self,
-        incarnation: Incarnation,
-        max_protocol: Version,
-        address: SocketAddr,
-    ) {
+    pub fn on_peer_connected(&mut self, incarnation: Incarnation, address: SocketAddr) {
         // Save what the peer acknowledged on its old connection. It may have restarted with less.
         self.remember_progress();
         if let RaftRole::Leader(leader) = &mut self.role
@@ -247,7 +240,7 @@ impl Raft {
         }
 
         let core = &mut self.core;
-        core.record_hello(incarnation, max_protocol, address);
+        core.record_hello(incarnation, address);
         core.greetings.others.on_connected(incarnation);
 
         // Ask for a greeting, unless this node's log is empty and so has nothing to lose. The peer's hello was not
@@ -271,10 +264,9 @@ impl Raft {
     pub(in crate::raft) fn send_greeting(&mut self, from: Incarnation, start: NodeRunId) {
         self.remember_progress();
 
-        // At cluster version 1 a stale directory cannot be rebuilt, so the peer is told nothing about it.
+        // Under a static configuration a stale directory cannot be rebuilt, so the peer is told nothing about it.
         let core = &mut self.core;
-        let can_be_rebuilt =
-            core.configurations.newest_irrevocable(core.committed).cluster_version.has_dynamic_membership();
+        let can_be_rebuilt = core.configurations.newest_irrevocable(core.committed).has_disk_ids();
         let known = if can_be_rebuilt {
             core.greetings.others.remembered_progress_for_run(from, start)
         } else {
@@ -286,11 +278,11 @@ impl Raft {
         core.greetings.others.on_greeting_request(from, start, |id| configuration.disk_of(id).is_some());
 
         let voters = configuration.voters().chain(configuration.outgoing()).collect();
-        let testimony = core.testimony_for(from);
+        let testimony = core.hellos.contains_key(&from.id).then(|| core.testimony_for(from));
         let greeting = Greeting { to: start, last: core.log.last(), voters, known, testimony };
         core.send(from.id, MessageBody::Greeting(Box::new(greeting)));
 
-        // The peer must show again what it holds. At cluster version 1 the leader keeps the progress instead, because
+        // The peer must show again what it holds. Under a static configuration the leader keeps the progress instead, because
         // nothing else would detect a follower's data loss.
         if can_be_rebuilt && let RaftRole::Leader(leader) = &mut self.role {
             leader.reset_progress(core, from);

@@ -9,7 +9,7 @@ use super::harness::steady::{
 use super::members::request_change;
 use crate::raft::membership::configuration::BAN_LIST_MAX;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
-use crate::raft::{ChangeError, Version, entry};
+use crate::raft::{ChangeError, entry};
 
 fn under_way(waits_for: &str) -> Result<(), AdminError> {
     Err(AdminError::UnderWay { waits_for: waits_for.into() })
@@ -114,11 +114,7 @@ fn a_change_of_voters_needs_a_live_majority_of_the_new_voters() {
 fn a_no_lead_voter_is_the_last_choice_of_a_leadership_transfer() {
     for (no_lead, crashed, successor) in [(2, None, 3), (3, None, 2), (2, Some(3), 2)] {
         let mut cluster = led_cluster(3);
-        node(&mut cluster, 1).on_peer_connected(
-            incarnation(no_lead),
-            Version::OLDEST_RUNNING,
-            ([127, 0, 0, 1], 7000).into(),
-        );
+        node(&mut cluster, 1).on_peer_connected(incarnation(no_lead), ([127, 0, 0, 1], 7000).into());
         node(&mut cluster, 1).set_peer_declines_leadership(NodeId(no_lead), true);
         crashed.into_iter().for_each(|id| cluster.crash(NodeId(id), 0));
         assert!(node(&mut cluster, 1).transfer_leadership());
@@ -168,7 +164,6 @@ fn no_leadership_transfer_begins_if_the_only_other_member_is_a_learner() {
     let leader = node(&mut cluster, 1);
     let _under_way = leader.admin_request(&AdminRequest::Join(JoinRequest {
         incarnation: incarnation(2),
-        max_protocol: Version::OLDEST_RUNNING,
         address: "a:2".parse().unwrap(),
         wanted_role: JoinerWantedRole::Copy,
         origin: None,

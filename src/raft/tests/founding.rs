@@ -5,7 +5,7 @@ use raftmap_storage::types::NodeId;
 use super::harness::cluster::{Cluster, address, config};
 use super::harness::steady::{LEADER, configuration, node, run_ticks};
 use super::members::{CLUSTER_ID, found};
-use crate::raft::{Version, entry};
+use crate::raft::entry;
 
 /// A node that has founded a cluster in an empty directory, and has not synced yet.
 fn founder() -> Cluster {
@@ -18,10 +18,10 @@ fn founder() -> Cluster {
 }
 
 #[test]
-fn a_new_log_has_the_cluster_id_the_founders_disk_and_a_version_that_takes_writes() {
+fn a_new_log_has_the_cluster_id_and_the_founders_disk() {
     let mut cluster = founder();
     let first = configuration(&mut cluster);
-    assert_eq!((first.cluster_version, first.cluster_id()), (Version::OLDEST_RUNNING, Some(CLUSTER_ID)));
+    assert_eq!(first.cluster_id(), Some(CLUSTER_ID));
     assert_eq!(Vec::from_iter(first.voters()), [cluster.incarnation(LEADER)]);
     assert_eq!(first.members[&LEADER].address, Some(address(NodeId(1))));
 }

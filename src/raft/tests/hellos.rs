@@ -6,10 +6,10 @@ use super::harness::cluster::disk_id;
 use super::harness::steady::incarnation;
 use super::units::{drain_messages, follower_of_two};
 use crate::raft::membership::configuration::{MEMBERS_MAX, WILDCARD_DISK_ID};
-use crate::raft::{Incarnation, MessageBody, Raft, Version};
+use crate::raft::{Incarnation, MessageBody, Raft};
 
 fn hello(raft: &mut Raft, from: Incarnation) {
-    raft.on_peer_connected(from, Version::OLDEST_RUNNING, ([127, 0, 0, 1], 7000).into());
+    raft.on_peer_connected(from, ([127, 0, 0, 1], 7000).into());
 }
 
 fn on_second_disk(id: u64) -> Incarnation {

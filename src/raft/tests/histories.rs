@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{Index, NodeId, Position, SnapshotId};
 
-use super::harness::cluster::{config, configuration_of_voters};
-use super::harness::steady::incarnation;
+use super::harness::cluster::{Voters, config, configuration_of_voters};
+use super::harness::steady::{incarnation, led_cluster, node};
 use super::units::{NoStore, drain_messages, from_leader, restored};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{
     Append, Greeting, LEADERSHIPS_MAX, Leadership, Leaderships, MessageBody, PersistedRaftState, Raft,
-    SNAPSHOT_LEADERSHIPS_MAX, Version,
+    SNAPSHOT_LEADERSHIPS_MAX,
 };
 
 const LEADER: NodeId = NodeId(2);
@@ -34,7 +34,7 @@ fn follower(earlier_commit: u64) -> Raft {
 }
 
 fn connect(raft: &mut Raft) {
-    raft.on_peer_connected(incarnation(LEADER.0), Version::OLDEST_RUNNING, ([127, 0, 0, 1], 2).into());
+    raft.on_peer_connected(incarnation(LEADER.0), ([127, 0, 0, 1], 2).into());
     let greeting = Greeting {
         to: config(NodeId(1)).start,
         last: Position::ZERO,
@@ -70,7 +70,7 @@ fn answer(raft: &mut Raft, theirs: &[(u64, u64)]) -> Result<u64, u64> {
 }
 
 fn snapshot_configuration(list: &[(u64, u64)]) -> Arc<Configuration> {
-    let voters = configuration_of_voters(Version::OLDEST_RUNNING, &[NodeId(1), LEADER].into());
+    let voters = configuration_of_voters(Voters::WithDiskIds, &[NodeId(1), LEADER].into());
     Configuration { leaderships: Some(leaderships(list)), ..voters }.into()
 }
 
@@ -179,4 +179,13 @@ fn a_compaction_keeps_more_leaderships_than_a_snapshot() {
     let oldest = Index(2_501 - LEADERSHIPS_MAX as u64);
     assert_eq!((all.at(oldest.prev()), all.at(oldest).is_some()), (None, true));
     assert_eq!(all.for_snapshot(Index(2_500)), Some(kept));
+}
+
+#[test]
+fn no_changes_are_sent_onto_a_base_whose_leadership_has_no_id() {
+    let mut cluster = led_cluster(3);
+    let leader = node(&mut cluster, 1);
+    let committed = leader.commit_index();
+    assert_eq!(leader.shared_history_with(incarnation(2), committed), committed);
+    assert_eq!(leader.shared_history_with(incarnation(2), Index(1)), Index(0));
 }

@@ -2,15 +2,15 @@
 
 use raftmap_storage::types::NodeId;
 
-use super::harness::cluster::{Cluster, config, disk_id};
+use super::harness::cluster::{Cluster, Voters, config, disk_id};
 use super::harness::steady::{
     LEADER, UNRESPONSIVE_TICKS, commit, configuration, incarnation, led_cluster, newcomer, node, request,
     request_twice, run_ticks, stored_cluster,
 };
 use super::members::member;
+use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{LOST_MEMBER_PLACEHOLDER_DISK_ID, MEMBERS_MAX, Role};
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
-use crate::raft::{Incarnation, Version};
 
 fn with_log(id: u64, origin: [u8; 32]) -> AdminRequest {
     AdminRequest::Join(JoinRequest { origin: Some(origin), ..newcomer(id) })
@@ -35,11 +35,11 @@ fn waits_for(cluster: &mut Cluster) -> Option<String> {
 }
 
 #[test]
-fn a_joiner_with_a_log_must_be_an_initial_member_at_cluster_version_1() {
-    let mut cluster = stored_cluster(Version::V1, 3, &[3]);
+fn a_joiner_with_a_log_must_be_an_initial_member_among_static_voters() {
+    let mut cluster = stored_cluster(Voters::Static, 3, &[3]);
     assert_eq!(request(&mut cluster, &with_log(2, [0; 32])), Ok(()));
     assert_eq!(request_twice(&mut cluster, &with_log(4, [0; 32])), Err(AdminError::Foreign));
-    assert_eq!(configuration(&mut cluster).cluster_version, Version::V1);
+    assert!(configuration(&mut cluster).is_static());
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn a_joiner_with_a_log_is_refused_as_foreign_or_retired_by_its_origin() {
     let mut cluster = led_cluster(3);
     let before = configuration(&mut cluster);
     assert_eq!(request_twice(&mut cluster, &with_log(4, [9; 32])), Err(AdminError::Foreign));
-    // A log of cluster version 1 has no origin yet.
+    // A static configuration has no origin yet.
     for origin in [before.origin, [0; 32]] {
         let retired = AdminError::Retired { disk: incarnation(4).disk };
         assert_eq!(request_twice(&mut cluster, &with_log(4, origin)), Err(retired));
@@ -57,7 +57,9 @@ fn a_joiner_with_a_log_is_refused_as_foreign_or_retired_by_its_origin() {
 
 #[test]
 fn a_new_disk_cannot_take_the_id_of_a_live_member() {
-    for (version, id) in [(Version::V1, 1), (Version::V1, 2), (Version::V6, 1), (Version::V6, 2)] {
+    for (version, id) in
+        [(Voters::Static, 1), (Voters::Static, 2), (Voters::WithDiskIds, 1), (Voters::WithDiskIds, 2)]
+    {
         let mut cluster = stored_cluster(version, 3, &[3]);
         let incarnation = Incarnation { id: NodeId(id), disk: disk_id(NodeId(id), 2) };
         let response =
@@ -68,9 +70,9 @@ fn a_new_disk_cannot_take_the_id_of_a_live_member() {
 
 #[test]
 fn an_initial_member_that_asks_to_join_is_marked_lost_only_after_a_long_silence() {
-    // Node 5 keeps the log at version 1, until the joiner names it.
-    let (mut cluster, join) = (stored_cluster(Version::V1, 5, &[5]), replacing(3, 5));
-    assert_eq!(request(&mut cluster, &join), Ok(()), "it has bootstrapped since it asked");
+    // Node 5 keeps the voters static, until the joiner names it.
+    let (mut cluster, join) = (stored_cluster(Voters::Static, 5, &[5]), replacing(3, 5));
+    assert!(matches!(request(&mut cluster, &join), Err(AdminError::Taken { .. })));
     cluster.crash(NodeId(3), 0);
     run_ticks(&mut cluster, config(LEADER).member_replacement_wait_ticks());
     assert!(matches!(request(&mut cluster, &join), Err(AdminError::UnderWay { .. })));

@@ -8,7 +8,6 @@ use raftmap_storage::random::Lcg;
 use raftmap_storage::types::{ClusterId, NodeId, Position};
 
 use super::harness::cluster::{Cluster, address};
-use crate::raft::Version;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration, Member, Role};
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::{ChangeError, Incarnation, Raft};
@@ -22,13 +21,7 @@ pub(super) fn member(incarnation: Incarnation, role: Role) -> Member {
 pub(super) fn joiner(cluster: &Cluster, id: NodeId, wanted_role: JoinerWantedRole) -> JoinRequest {
     let configuration = cluster.members[&id].raft.as_ref().unwrap().configuration();
     let origin = (!configuration.members.is_empty()).then_some(configuration.origin);
-    JoinRequest {
-        incarnation: cluster.incarnation(id),
-        max_protocol: cluster.members[&id].config.max_protocol,
-        address: address(id),
-        wanted_role,
-        origin,
-    }
+    JoinRequest { incarnation: cluster.incarnation(id), address: address(id), wanted_role, origin }
 }
 
 /// The id of a cluster that a test founds.
@@ -47,7 +40,7 @@ pub(super) fn request_change(
 ) -> Result<Position, ChangeError> {
     let raft = cluster.raft(leader).unwrap();
     let before = raft.configuration().clone();
-    if before.cluster_version == next.cluster_version && !next.voters().eq(before.voters()) {
+    if before.has_disk_ids() && !next.voters().eq(before.voters()) {
         next.outgoing = before.incoming_voters();
     }
     raft.propose_configuration(&next)
@@ -108,13 +101,10 @@ pub(super) fn request_join(cluster: &mut Cluster, leader: NodeId, id: NodeId) {
     let incarnation = cluster.incarnation(id);
     let incarnations: Vec<Incarnation> =
         cluster.ids().into_iter().map(|id| cluster.incarnation(id)).collect();
-    let protocol = cluster.members[&id].config.max_protocol;
     let raft = cluster.raft(leader).unwrap();
-    if raft.configuration().cluster_version.has_static_membership() {
+    if raft.configuration().is_static() {
         let others = incarnations.into_iter().filter(|incarnation| incarnation.id != leader);
-        others.for_each(|incarnation| {
-            raft.on_peer_connected(incarnation, protocol, ([127, 0, 0, 1], 7000).into())
-        });
+        others.for_each(|incarnation| raft.on_peer_connected(incarnation, ([127, 0, 0, 1], 7000).into()));
         let _under_way = raft.admin_request(&AdminRequest::Revoke([1; 32]));
         return;
     }
@@ -133,11 +123,8 @@ pub(super) fn request_join(cluster: &mut Cluster, leader: NodeId, id: NodeId) {
 
 /// Whether a node with an empty log accepts this member's snapshot: it must have disk ids once the cluster has them.
 pub(super) fn has_snapshot_for_joiners(cluster: &Cluster, id: NodeId) -> bool {
-    let cluster_version = |configuration: &Configuration| configuration.cluster_version;
-    let in_force =
-        cluster.members[&id].raft.as_ref().map_or(Version::V1, |raft| cluster_version(raft.configuration()));
-    cluster_version(&cluster.snapshot_configuration(id)).has_dynamic_membership()
-        || in_force.has_static_membership()
+    let is_static = cluster.members[&id].raft.as_ref().is_none_or(|raft| raft.configuration().is_static());
+    cluster.snapshot_configuration(id).has_disk_ids() || is_static
 }
 
 /// Whether all nodes are voters, and no configuration is joint.

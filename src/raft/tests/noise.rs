@@ -5,13 +5,14 @@ use std::sync::Arc;
 use raftmap_storage::random::Lcg;
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
+use super::harness::cluster::Voters;
 use super::harness::cluster::configuration_of_voters;
 use super::harness::steady::incarnation;
 use super::units::started;
 use crate::raft::message::AppendOutcome;
 use crate::raft::{
     Append, BatchNumber, EvictedEntries, EvictedReadError, Message, MessageBody, PersistedRaftState, Raft,
-    Version, entry,
+    entry,
 };
 
 const MESSAGES: usize = 30_000;
@@ -30,8 +31,8 @@ fn flip_coin(rng: &mut Lcg) -> bool {
     rng.below(2) == 0
 }
 
-fn random_version(rng: &mut Lcg) -> Version {
-    [Version::V1, Version::V4, Version::V6, Version::V6][rng.below(4)]
+fn random_naming(rng: &mut Lcg) -> Voters {
+    [Voters::Static, Voters::WithDiskIds, Voters::WithDiskIds, Voters::WithDiskIds][rng.below(4)]
 }
 
 fn random_position(rng: &mut Lcg) -> Position {
@@ -89,7 +90,7 @@ fn random_snapshot(rng: &mut Lcg) -> MessageBody {
     let voters = (0..rng.below(4)).map(|_| NodeId(random_number(rng).max(1))).chain([NodeId(1)]).collect();
     MessageBody::InstallSnapshot {
         snapshot,
-        configuration: Arc::new(configuration_of_voters(random_version(rng), &voters)),
+        configuration: Arc::new(configuration_of_voters(random_naming(rng), &voters)),
     }
 }
 
@@ -101,8 +102,8 @@ impl EvictedEntries for NoStore {
     }
 }
 
-fn core(cluster_version: Version) -> Raft {
-    let configuration = configuration_of_voters(cluster_version, &(1..=3).map(NodeId).collect());
+fn core(naming: Voters) -> Raft {
+    let configuration = configuration_of_voters(naming, &(1..=3).map(NodeId).collect());
     let (membership, configurations) = (configuration.membership(), vec![(Index(0), configuration.into())]);
     started(PersistedRaftState { membership, configurations, ..PersistedRaftState::default() })
 }
@@ -133,13 +134,13 @@ fn random_call(raft: &mut Raft, rng: &mut Lcg, term: u64) {
 #[test]
 fn random_messages_cause_no_panic_and_break_no_invariant() {
     let mut rng = Lcg(1);
-    let mut raft = core(Version::OLDEST_RUNNING);
+    let mut raft = core(Voters::WithDiskIds);
     let mut roles = std::collections::BTreeSet::new();
     for message in 0..MESSAGES {
         // A very high term stops all progress, so start over with a new core.
         let term = raft.status().term.0;
         if term > 1_000 || message % 500 == 0 {
-            raft = core(random_version(&mut rng));
+            raft = core(random_naming(&mut rng));
         }
         let term = raft.status().term.0;
         random_call(&mut raft, &mut rng, term);

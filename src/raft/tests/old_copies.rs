@@ -2,13 +2,13 @@
 
 use raftmap_storage::types::{Index, NodeId, Position, Term};
 
-use super::harness::cluster::{config, configuration_of_voters};
+use super::harness::cluster::{Voters, config, configuration_of_voters};
 use super::harness::steady::incarnation;
 use super::units::{NoStore, drain_messages, restored};
 use crate::raft::membership::configuration::{Configuration, Role};
 use crate::raft::{
     DetectedDataLoss, Greeting, Message, MessageBody, NodeRunId, PersistedRaftState, Raft, RaftConfig,
-    RoleKind, SuspectWait, Suspicion, Testimony, Version, Witnessed, entry,
+    RoleKind, SuspectWait, Suspicion, Testimony, Witnessed, entry,
 };
 
 const TERM: u64 = 3;
@@ -19,7 +19,7 @@ const LATER: Position = Position { index: Index(9), term: Term(TERM) };
 
 /// Starts node 1 of `voters` voters.
 fn start(voters: u64, is_marked: bool) -> Raft {
-    start_with(configuration_of_voters(Version::NEWEST, &(1..=voters).map(NodeId).collect()), is_marked)
+    start_with(configuration_of_voters(Voters::WithDiskIds, &(1..=voters).map(NodeId).collect()), is_marked)
 }
 
 fn start_with(configuration: Configuration, is_marked: bool) -> Raft {
@@ -39,7 +39,7 @@ fn step(raft: &mut Raft, from: u64, term: u64, body: MessageBody) {
 }
 
 fn greet_with_voters(raft: &mut Raft, from: u64, last: Position, voters: &[u64], testimony: Testimony) {
-    raft.on_peer_connected(incarnation(from), Version::PROTOCOL, ([127, 0, 0, 1], 2).into());
+    raft.on_peer_connected(incarnation(from), ([127, 0, 0, 1], 2).into());
     let voters = voters.iter().copied().map(incarnation).collect();
     let greeting = Greeting { to: RUN, last, voters, known: None, testimony: Some(testimony) };
     step(raft, from, last.term.0, MessageBody::Greeting(greeting.into()));
@@ -128,7 +128,7 @@ fn two_intact_voters_of_four_clear_a_suspect_node() {
 #[test]
 fn the_only_voter_on_a_copy_leads_only_once_its_learner_has_shown_no_later_entry() {
     for (last, leads) in [(LAST, true), (LATER, false)] {
-        let mut configuration = configuration_of_voters(Version::NEWEST, &[NodeId(1), NodeId(2)].into());
+        let mut configuration = configuration_of_voters(Voters::WithDiskIds, &[NodeId(1), NodeId(2)].into());
         configuration.members.get_mut(&NodeId(2)).unwrap().role = Role::Learner;
         let mut raft = start_with(configuration, true);
         supports(&mut raft, LAST);

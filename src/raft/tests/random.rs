@@ -7,9 +7,8 @@
 use raftmap_storage::random::Lcg;
 use raftmap_storage::types::{Index, NodeId, frame_len};
 
-use super::harness::cluster::{Cluster, config};
+use super::harness::cluster::{Cluster, Voters, config};
 use super::members;
-use crate::raft::Version;
 use crate::raft::{RoleKind, entry};
 
 const WORLDS: u64 = 100;
@@ -33,21 +32,21 @@ impl Drop for SeedOnPanic {
 
 #[test]
 fn random_faults_break_no_raft_invariant_and_the_cluster_converges() {
-    for_each_seed(sample!(20, WORLDS), |seed| drop(run_with_faults(seed, false, Version::OLDEST_RUNNING)));
+    for_each_seed(sample!(20, WORLDS), |seed| drop(run_with_faults(seed, false, Voters::WithDiskIds)));
 }
 
 /// Disks are lost and replaced, nodes join, voters are removed, and leadership is transferred. Known bugs need all worlds.
 #[test]
 fn membership_changes_under_random_faults_break_no_invariant() {
-    for_each_seed(WORLDS, |seed| drop(run_with_faults(seed, true, Version::OLDEST_RUNNING)));
+    for_each_seed(WORLDS, |seed| drop(run_with_faults(seed, true, Voters::WithDiskIds)));
 }
 
-/// The logs are stored at each cluster version in turn. Half of the proposals span several indexes.
+/// A third of the logs begin with static voters. Half of the proposals span several indexes.
 #[test]
 fn multi_index_entries_stay_atomic_under_random_faults() {
     let mut spans = 0;
     for_each_seed(sample!(16, WORLDS), |seed| {
-        let stored = Version(1 + (seed / 2 % 6) as u32);
+        let stored = if seed / 2 % 3 == 0 { Voters::Static } else { Voters::WithDiskIds };
         let committed_entries = run_with_faults(seed, seed % 2 == 1, stored).committed_entries;
         spans +=
             committed_entries.iter().filter(|entry| entry::log_indexes_spanned(&entry.payload) > 1).count();
@@ -64,7 +63,7 @@ fn for_each_seed(worlds: u64, world: impl FnMut(u64)) {
     (0..worlds).for_each(world);
 }
 
-fn run_with_faults(seed: u64, changes: bool, stored: Version) -> Cluster {
+fn run_with_faults(seed: u64, changes: bool, stored: Voters) -> Cluster {
     let _named = SeedOnPanic(seed);
     let mut rng = Lcg(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0x5DEE_CE66);
     let mut cluster = build(&mut rng, seed, stored);
@@ -87,7 +86,7 @@ fn run_with_faults(seed: u64, changes: bool, stored: Version) -> Cluster {
     cluster
 }
 
-fn build(rng: &mut Lcg, seed: u64, stored: Version) -> Cluster {
+fn build(rng: &mut Lcg, seed: u64, stored: Voters) -> Cluster {
     let size = [1, 2, 3, 3, 3, 3, 5, 5][rng.below(8)];
     let bounded = rng.per_mille(600);
     let lowest = [LOG_BYTES, 400][rng.below(2)];
@@ -275,7 +274,7 @@ fn heal_and_converge(cluster: &mut Cluster, changes: bool) {
     }
     let mut rng = Lcg(1);
     let mut proposed = false;
-    // A log of version 1 waits for a voter that has lost its disk, until that voter may be replaced.
+    // A static configuration waits for a voter that has lost its disk, until that voter may be replaced.
     for _ in 0..400 + config(NodeId(1)).member_replacement_wait_ticks() {
         for id in cluster.ids() {
             cluster.tick(id);

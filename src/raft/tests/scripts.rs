@@ -24,7 +24,6 @@ macro_rules! scripts {
 scripts! {
     admin_requests {
         id_of_a_newly_admitted_member_cannot_be_taken_by_another_disk
-        join_request_of_an_initial_member_that_has_since_bootstrapped_succeeds
         joiner_is_admitted_sent_a_snapshot_and_promoted
         new_disk_takes_over_an_id_only_after_the_old_disk_has_timed_out
         quorum_check_of_an_abandoned_request_expires
@@ -35,7 +34,7 @@ scripts! {
         request_without_a_quorum_is_refused_despite_a_long_election_timeout
         transfer_request_makes_the_named_voter_leader
     }
-    cluster_versions {
+    static_voters {
         raise_on_one_member_is_truncated_and_repeated_by_the_next_leader
         stored_log_is_raised_by_a_quorum_as_soon_as_the_no_op_commits
     }

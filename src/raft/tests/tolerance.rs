@@ -9,7 +9,7 @@ use super::harness::steady::{
 use crate::raft::log::EntryBatchLimits;
 use crate::raft::membership::request::{AdminError, AdminRequest};
 use crate::raft::role::progress::FollowerProgress;
-use crate::raft::{MessageBody, ToleratedVoterFailures, Version, entry};
+use crate::raft::{MessageBody, ToleratedVoterFailures, entry};
 
 #[test]
 fn a_fault_tolerance_check_is_valid_only_for_its_leader_and_term() {
@@ -41,11 +41,7 @@ fn a_voter_that_never_responded_adds_no_fault_tolerance() {
 #[test]
 fn a_reconnected_voter_adds_fault_tolerance_only_after_it_accepts_a_probe() {
     let mut cluster = led_cluster(3);
-    node(&mut cluster, 1).on_peer_connected(
-        incarnation(3),
-        Version::OLDEST_RUNNING,
-        ([127, 0, 0, 1], 7000).into(),
-    );
+    node(&mut cluster, 1).on_peer_connected(incarnation(3), ([127, 0, 0, 1], 7000).into());
     let check = node(&mut cluster, 1).start_voter_liveness_check().unwrap();
     cluster.process_ready(LEADER);
     let at = cluster.network.iter().position(|sent| matches!(sent.message.body, MessageBody::Append(_)));

@@ -11,7 +11,7 @@ use raftmap_storage::types::{
     Entry, EntryMeta, HardState, Index, NodeId, Position, SnapshotId, SnapshotMark, Term, frame_len,
 };
 
-use super::harness::cluster::{config, configuration_of_voters, disk_id, skip_startup_check};
+use super::harness::cluster::{Voters, config, configuration_of_voters, disk_id, skip_startup_check};
 use crate::raft::config::{PersistedRaftState, RaftConfigError};
 use crate::raft::disk::DurabilityTracker;
 use crate::raft::entry::VOTERS_MAX;
@@ -21,7 +21,7 @@ use crate::raft::role::progress::{AppendRejectionEffect, FollowerProgress, Repli
 use crate::raft::role::read_index::UnconfirmedReads;
 use crate::raft::{
     Append, AppendOutcome, BatchNumber, EvictedEntries, EvictedReadError, Incarnation, Message, MessageBody,
-    Outbound, Raft, RaftConfig, ReadId, Version, entry,
+    Outbound, Raft, RaftConfig, ReadId, entry,
 };
 
 const IN_TERM_1: HardState = HardState { term: Term(1), vote: None };
@@ -101,7 +101,7 @@ fn an_invalid_raft_config_is_refused_with_its_reason() {
 pub(super) fn restored(terms: &[u64], term: u64) -> PersistedRaftState {
     let log = terms.iter().map(|term| EntryMeta { term: Term(*term), payload_len: 10 }).collect();
     let tail = terms.iter().zip(1..).map(|(term, index)| entry_of_size(index, *term, 10)).collect();
-    let configuration = configuration_of_voters(Version::OLDEST_RUNNING, &[NodeId(1), NodeId(2)].into());
+    let configuration = configuration_of_voters(Voters::WithDiskIds, &[NodeId(1), NodeId(2)].into());
     PersistedRaftState {
         hard_state: HardState { term: Term(term), vote: None },
         membership: configuration.membership(),
@@ -148,7 +148,7 @@ fn inconsistent_restored_state_is_refused_at_startup() {
 #[test]
 fn committed_entries_are_delivered_after_a_failed_log_read_is_retried() {
     let mut restored = restored(&[1, 1, 1], 1);
-    let alone = configuration_of_voters(Version::OLDEST_RUNNING, &[NodeId(1)].into());
+    let alone = configuration_of_voters(Voters::WithDiskIds, &[NodeId(1)].into());
     restored.configurations = vec![(Index(0), alone.into())];
     restored.tail.clear();
     restored.sealed_through = Index(3);

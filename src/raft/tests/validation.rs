@@ -3,19 +3,17 @@
 use bytes::Bytes;
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
-use super::harness::cluster::{config, configuration_of_voters};
+use super::harness::cluster::{Voters, config, configuration_of_voters};
 use super::harness::steady::incarnation;
 use super::units::{follower_of_two, from_leader, restored};
 use crate::raft::membership::configuration::MEMBERS_MAX;
 use crate::raft::message::INDEX_MAX;
-use crate::raft::{
-    Append, Greeting, MessageBody, NodeRunId, Raft, RaftConfigError, RememberedPeerProgress, Version,
-};
+use crate::raft::{Append, Greeting, MessageBody, NodeRunId, Raft, RaftConfigError, RememberedPeerProgress};
 
 /// The encoded configuration of these voters.
 fn encoded(voters: &[u64]) -> Bytes {
     let voters = voters.iter().copied().map(NodeId).collect();
-    configuration_of_voters(Version::OLDEST_RUNNING, &voters).encode().unwrap()
+    configuration_of_voters(Voters::WithDiskIds, &voters).encode().unwrap()
 }
 
 #[test]

@@ -9,7 +9,7 @@
 //! A voter holds the map in one of two places:
 //!
 //! - In memory. A part of the memory is reserved for the process, and the rest must hold three copies of the map.
-//! - In [tables](crate::replica::tables). Clusters allow tables from cluster version 4 on. [`DiskBudget`] computes the
+//! - In [tables](crate::replica::tables). [`DiskBudget`] computes the
 //!   footprint that a disk can hold.
 //!
 //! For example, a voter with 2 GiB of memory reserves 512 MiB, and holds a map of a third of the rest: 512 MiB. With
@@ -68,7 +68,6 @@ pub(in crate::replica) struct Resources<'a> {
     pub(in crate::replica) own_sizes: TableSizeLimits,
     /// Whether this node frees its memory by moving a large map to tables.
     pub(in crate::replica) moves_to_tables: bool,
-    pub(in crate::replica) cluster_allows_tables: bool,
     pub(in crate::replica) has_operator_quota: bool,
     pub(in crate::replica) is_sole_member: bool,
     /// Whether this is a [private map](crate::replica::machine::private). Its errors name the process instead of a

@@ -41,7 +41,6 @@ impl Leader {
             own_id: NodeId(1),
             own_sizes: TableSizeLimits::for_memory(None),
             moves_to_tables: true,
-            cluster_allows_tables: true,
             has_operator_quota: self.operator_quota.is_some(),
             is_sole_member: voters.len() == 1,
             is_private_map: false,

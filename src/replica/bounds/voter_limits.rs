@@ -33,9 +33,7 @@ impl VoterLimits {
     pub(super) fn of(resources: &Resources<'_>) -> Self {
         let own = resources.own_sizes;
         let other = match resources.least_memory() {
-            Some(voter) if voter.id != resources.own_id && resources.cluster_allows_tables => {
-                TableSizeLimits::for_memory(Some(voter.memory))
-            }
+            Some(voter) if voter.id != resources.own_id => TableSizeLimits::for_memory(Some(voter.memory)),
             _ => return Self::new(own),
         };
 

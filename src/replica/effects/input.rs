@@ -120,8 +120,6 @@ pub enum ReplicaInput {
     /// The host of a shared map is asked to stop while other processes use the map. The host keeps serving them until
     /// it has finished the work on its tables.
     HandOver,
-    /// No process of an earlier release shares this map any more, so its cluster version may rise.
-    AllowNewestVersion,
     /// The node stops: every pending request gets a response.
     Stop,
 }

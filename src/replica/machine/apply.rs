@@ -53,7 +53,6 @@ use super::writes::stages::WriteLatencies;
 use super::{BackgroundJob, Replica, ReplicaEnvironment};
 use crate::kv::{ApplyOutcome, KeyEffect};
 use crate::raft::entry::{self, EntryKind};
-use crate::raft::membership::configuration::Configuration;
 use crate::replica::stop::{StopReason, chain};
 use crate::replica::tables::apply::{
     AppliedEntryBatch, ApplyBatch, ApplyBatchError, WriteObserver, apply_commands, apply_to_clone,
@@ -409,15 +408,7 @@ impl Replica {
                     self.expiry.restart_at(now, self.map.log_time());
                 }
             }
-            EntryKind::Bootstrap => self.map.skip_entry(position),
-            EntryKind::Configuration => {
-                self.map.skip_entry(position);
-                if let Ok(configuration) = Configuration::decode(&entry.payload)
-                    && configuration.cluster_version.allows_ttls_in_tables()
-                {
-                    self.map.allow_ttls_in_tables();
-                }
-            }
+            EntryKind::Bootstrap | EntryKind::Configuration => self.map.skip_entry(position),
             EntryKind::Command | EntryKind::Span => {
                 self.membership.learn_cluster_id(entry, &self.map, &mut self.raft, effects);
                 let Self { map, watches, pending, write_latencies, .. } = self;

@@ -139,13 +139,8 @@ impl ClusterTime {
                 || self.reading.uptime_ms.abs_diff(poll.since_ms) >= DISAGREEMENT_WAIT.as_millis() as u64
         };
 
-        let agreed = if is_alone || configuration.cluster_version.has_deadlines() {
-            let ahead_ms = answered().filter(is_reached).max().filter(is_final);
-            ahead_ms.map(|ahead_ms| LogTime(own.0.saturating_add_signed(ahead_ms)).max(present))
-        } else {
-            // Members of 0.8.0 keep no time of their own.
-            Some(present)
-        };
+        let ahead_ms = answered().filter(is_reached).max().filter(is_final);
+        let agreed = ahead_ms.map(|ahead_ms| LogTime(own.0.saturating_add_signed(ahead_ms)).max(present));
 
         let Some(agreed) = agreed else {
             if now >= self.ask_at {
@@ -261,9 +256,7 @@ impl Replica {
         let at = self.present_log_time();
         let ages_sessions = self.map.sessions_len() > 0
             && outage.as_millis() > (self.map.limits().session_ttl_ms / SESSION_TTL_DIVISOR).into();
-        if self.raft.configuration().cluster_version.has_deadlines()
-            && (ages_sessions || self.map.has_leased_keys())
-        {
+        if ages_sessions || self.map.has_leased_keys() {
             self.propose_open_span(effects);
             // If their TTLs lie in a damaged block, the leases expire in real time.
             if let Err(refusal) = self.append_proposal(Proposal { at, request: self.map.resume_request() })
@@ -363,7 +356,7 @@ fn is_own_quorum(raft: &Raft, membership: &Membership) -> bool {
     raft.configuration().is_quorum(|voter| voter.id == membership.node_id())
 }
 
-/// Sends a question for the time to each connected peer that `is_asked` selects, and that keeps a time of its own.
+/// Sends a question for the time to each connected member that `is_asked` selects.
 fn ask_for_time(
     raft: &Raft,
     membership: &Membership,
@@ -372,8 +365,8 @@ fn ask_for_time(
 ) {
     let Some(uptime) = effects.uptime() else { return };
     let question = TimeNote::Question { asked_at_ms: uptime.as_millis() as u64 };
-    for (peer, protocol) in membership.known_peer_protocols(raft) {
-        if is_asked(peer) && protocol.has_deadlines() && membership.is_connected_peer(peer) {
+    for (&peer, _) in raft.configuration().members_and_leaving_voters() {
+        if is_asked(peer) && membership.is_connected_peer(peer) {
             effects.send_peer_control_message(peer, PeerNote::Time(question));
         }
     }

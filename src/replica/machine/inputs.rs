@@ -13,7 +13,7 @@ use raftmap_storage::types::Entry;
 
 use super::Replica;
 use super::leaving::ShutdownTimers;
-use crate::raft::{EvictedReadError, Version};
+use crate::raft::EvictedReadError;
 use crate::replica::effects::{BackgroundJob, LatencyKind, LogSyncReport, ReplicaEnvironment, ReplicaInput};
 use crate::replica::log::evicted::UnreadableEntry;
 use crate::replica::membership::PeerEvent;
@@ -90,7 +90,6 @@ impl Replica {
             ReplicaInput::Failed(fault) => self.fault = Some(fault),
             ReplicaInput::BeginShutdown => self.begin_shutdown(now, effects),
             ReplicaInput::HandOver => self.run.begin_hand_over(self.raft.last_index()),
-            ReplicaInput::AllowNewestVersion => self.raft.allow_version(Version::NEWEST),
             ReplicaInput::Stop => self.stop(effects),
         }
     }

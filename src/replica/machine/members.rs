@@ -102,7 +102,7 @@ impl KnownMembers<'_> {
         Members {
             node: status.id.0,
             leader: status.leader.map(|leader| leader.0),
-            level: configuration.cluster_version.client_visible_version(),
+            level: if configuration.is_static() { 1 } else { 2 },
             era: configuration.era,
             origin: configuration.origin,
             index: status.configuration.0,

@@ -50,9 +50,7 @@ impl Replica {
 
     /// Returns the keys that reads must treat as absent.
     pub(super) fn hidden_keys(&self) -> Option<HiddenKeys> {
-        // A leader of 0.8.0 would accept a write that brings a hidden key back.
-        let may_hide = || self.raft.configuration().cluster_version.has_deadlines() || self.is_sole_member();
-        if !self.may_have_overdue_keys() || !may_hide() {
+        if !self.may_have_overdue_keys() {
             return None;
         }
 

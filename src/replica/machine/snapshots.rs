@@ -102,9 +102,7 @@ impl Replica {
 
         // A lagging member waits for a snapshot, and could start from one that is taken now.
         let applied = self.map.applied_index();
-        if self.transfers.has_waiting()
-            && transfers::can_seed(&self.raft, &self.transfers, &self.map, applied)
-        {
+        if self.transfers.has_waiting() && transfers::can_seed(&self.raft, applied) {
             return true;
         }
 

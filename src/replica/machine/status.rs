@@ -10,11 +10,12 @@
 //! Nothing in this module affects the replica's decisions.
 
 use super::{ReceivedSnapshot, Replica, ReplicaEnvironment};
+use crate::raft::membership::configuration::CLUSTER_VERSION;
 use crate::raft::{FollowerLogRegression, Raft, RoleKind};
 use crate::replica::disk::DiskState;
 use crate::replica::membership::Membership;
 use crate::replica::tables;
-use crate::wire::client::{Metrics, NodeStatus, Query, RequestBody, SETTLED_CLUSTER_VERSION_COUNTER};
+use crate::wire::client::{Metrics, NodeStatus, Query, RequestBody};
 use crate::wire::footprint::{
     DISK_FREE_GAUGE, DISK_LACKS_INODES_GAUGE, DISK_SHORT_GAUGE, MEMORY_LIMIT_GAUGE, TableStatus,
 };
@@ -236,11 +237,7 @@ impl Replica {
 
         let own = [
             ("map_used_bytes_now", quota.used),
-            ("raft_cluster_version", self.raft.configuration().cluster_version.0.into()),
-            (
-                SETTLED_CLUSTER_VERSION_COUNTER,
-                self.raft.newest_irrevocable_configuration().cluster_version.0.into(),
-            ),
+            ("raft_cluster_version", CLUSTER_VERSION.into()),
             ("raft_leader_changes", self.counters.leader_changes),
             (DISK_SHORT_GAUGE, (disk.state() >= DiskState::Short).into()),
             (DISK_LACKS_INODES_GAUGE, disk.lacks_inodes().into()),

@@ -89,11 +89,6 @@ impl Replica {
             is_leader: self.is_leader(),
             is_sole_member: self.is_sole_member(),
             has_other_voter: voters.any(|voter| voter.id != self.membership.node_id()),
-            cluster_allows_tables: self
-                .raft
-                .newest_irrevocable_configuration()
-                .cluster_version
-                .allows_tables(),
             is_writing_snapshot: self.snapshot.is_writing(),
             is_streaming: self.transfers.is_streaming(),
             is_sending_file: self.transfers.is_sending_file(),

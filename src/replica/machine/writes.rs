@@ -393,7 +393,7 @@ impl Replica {
                 sometimes!("a write was refused because a snapshot had no disk space");
                 Refusal::NoSpace
             }
-            ProposeError::Outdated => match self.membership.describe_wait_for_raise(&self.raft) {
+            ProposeError::StaticVoters => match self.membership.describe_missing_static_voters(&self.raft) {
                 Some(why) => Refusal::NotServing { leader: None, why },
                 None => Refusal::Busy,
             },

@@ -105,11 +105,6 @@ pub struct PeerAdmission {
 }
 
 impl PeerAdmission {
-    /// Returns the cluster version of the newest configuration.
-    pub fn cluster_version(&self) -> crate::raft::Version {
-        self.log.newest.cluster_version
-    }
-
     /// Creates the admission state of a starting node.
     pub(super) fn new(
         local: LocalHandshake,

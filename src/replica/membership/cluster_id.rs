@@ -3,12 +3,12 @@
 //! The *cluster id* is a random number that tells the logs of separately bootstrapped clusters apart. It is new at each
 //! bootstrap and each restore from a backup.
 //!
-//! Where the log keeps the id depends on its format, the [cluster version](crate::replica::membership::versions):
+//! Where the log keeps the id depends on its configuration:
 //!
-//! - From version 2 on, every configuration holds the id.
-//! - In a stored log of version 1, a configuration has no field for it. The log's first command holds the id instead, and is called the
+//! - Every configuration with disk ids holds the id.
+//! - A static configuration has no field for it. The log's first command holds the id instead, and is called the
 //!   *id entry* (see [`id_entry`]).
-//! - If a snapshot at version 1 has replaced the id entry, the node takes the id from the leader's handshake.
+//! - If a snapshot with static voters has replaced the id entry, the node takes the id from the leader's handshake.
 //!
 //! This module handles the last two cases. `CLUSTER` keeps the id across restarts and log compaction.
 //!
@@ -18,7 +18,7 @@
 //! 2. [`Membership::refresh_from_raft`] sets `admission.log.cluster_id`, which handshakes use. It takes the id from the
 //!    committed configuration, or else from `cluster_file`.
 //! 3. [`Membership::cluster_id`] returns that field, so its result changes only with the refresh.
-//! 4. `Raft::set_cluster_id` passes the id to Raft, which keeps it when it raises a log of version 1.
+//! 4. `Raft::set_cluster_id` passes the id to Raft, which keeps it when it replaces a static configuration.
 
 use raftmap_storage::types::{Entry, NodeId};
 

@@ -17,7 +17,7 @@
 //! 90, so node 1 is fenced instead of truncating its log.
 //!
 //! This exchange works only while the leader still has the entry, and only until the node has applied the entry
-//! again. From cluster version 6 on, the Raft core also compares the ids of leaderships with every
+//! again. The Raft core also compares the ids of leaderships with every
 //! leader (`raft::history`), and the mark tells it how much of the log is committed.
 //!
 //! # The exchange
@@ -71,7 +71,7 @@ impl CommitMarkTracker {
     /// Has the latest applied entry confirmed too, at a new connection in a cluster whose leaderships have no ids yet.
     /// The peers may have been rolled back while this node was paused or cut off.
     pub(super) fn on_connected(&mut self, raft: &Raft) {
-        if !raft.configuration().cluster_version.names_leaderships() {
+        if raft.configuration().is_static() {
             self.unconfirmed = self.unconfirmed.or(self.applied);
         }
     }

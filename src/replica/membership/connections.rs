@@ -131,7 +131,6 @@ impl Membership {
     ) {
         let id = contact.id;
         let hello = contact.hello();
-        let max_protocol = hello.protocol_max;
 
         // Nothing carries over from the peer's previous connection: neither its confirmation of this node's commit
         // mark, nor its open question about its own mark.
@@ -145,7 +144,7 @@ impl Membership {
             return;
         }
 
-        raft.on_peer_connected(contact.incarnation(), max_protocol, contact.socket);
+        raft.on_peer_connected(contact.incarnation(), contact.socket);
         raft.set_peer_declines_leadership(id, hello.declines_leadership());
 
         // Send a new handshake, because the network's may be out of date. After a restart, also ask whether the peer has

@@ -41,14 +41,10 @@ pub const STATE_FILE_BYTES_MAX: usize = 32 * 1024;
 const CHANGED_KEYS_FILE_MAGIC: &[u8] = b"RAFTCHNG\x01\0\0\0";
 const CLUSTER_FILE_MAGIC: &[u8] = b"RAFTCLUS\x01\0\0\0";
 const COMMIT_FILE_MAGIC: &[u8] = b"RAFTCOMM\x01\0\0\0";
-const PEERS_FILE_MAGIC: &[u8] = b"RAFTPEER\x01\0\0\0";
+const PEERS_FILE_MAGIC: &[u8] = b"RAFTPEER\x02\0\0\0";
 const SCRUB_FILE_MAGIC: &[u8] = b"RAFTSCRB\x01\0\0\0";
 const WITNESS_FILE_MAGIC: &[u8] = b"RAFTSEEN\x01\0\0\0";
 const LEADERSHIPS_FILE_MAGIC: &[u8] = b"RAFTLEAD\x01\0\0\0";
-
-/// The second format of `PEERS`, which adds each peer's disk capacity. It is written only once a peer has reported its
-/// capacity, which happens at a cluster version that no earlier release runs.
-const PEERS_WITH_DISK_MAGIC: &[u8] = b"RAFTPEER\x02\0\0\0";
 
 /// The start of `FENCED`. The file is text, because an operator reads it and decides whether to delete it.
 const FENCED_FILE_PREFIX: &str = "raftmap fenced 1, data directory ";
@@ -57,10 +53,8 @@ const FENCED_FILE_PREFIX: &str = "raftmap fenced 1, data directory ";
 /// place, and fits within one sector.
 pub const COMMIT_MARK_BYTES: usize = 80;
 
-/// The layouts of `PEERS`, each as its magic and the bytes per peer. Release 0.2.0 wrote the first layout. The second
-/// adds the memory limit (release 0.3.0), and the third adds the disk capacity.
-const PEERS_FILE_LAYOUTS: [(&[u8], usize); 3] =
-    [(PEERS_FILE_MAGIC, 32), (PEERS_FILE_MAGIC, 40), (PEERS_WITH_DISK_MAGIC, 48)];
+/// The bytes of one peer in `PEERS`.
+const PEER_RECORD_BYTES: usize = 48;
 
 /// New content for one of the state files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,7 +124,7 @@ pub struct PeerStartRecord {
     pub disk: DiskId,
     /// The boot counter: how often the peer had been started from that directory.
     pub boot: u64,
-    /// The peer's memory limit in bytes. Releases before 0.3.0 do not report a limit.
+    /// The peer's memory limit in bytes. `None` if it knows of none.
     pub memory: Option<u64>,
     /// The bytes that the peer's disk has for [tables](crate::replica::tables). `None` until the peer has reported
     /// them.
@@ -320,40 +314,32 @@ pub fn decode_fenced_file(bytes: &[u8], disk: DiskId) -> Option<String> {
     }
 }
 
-/// Encodes `PEERS`, in the first format unless a peer has reported its disk capacity. An unknown number is written
-/// as 0.
+/// Encodes `PEERS`. An unknown number is written as 0.
 pub fn encode_peers_file(peers: &PeerStartRecords) -> Vec<u8> {
-    let has_disks = peers.values().any(|peer| peer.disk_space.is_some());
-    let mut bytes = if has_disks { PEERS_WITH_DISK_MAGIC } else { PEERS_FILE_MAGIC }.to_vec();
+    let mut bytes = PEERS_FILE_MAGIC.to_vec();
 
     for (node, PeerStartRecord { disk, boot, memory, disk_space }) in peers {
         bytes.extend(node.0.to_le_bytes());
         bytes.extend(disk.0);
         bytes.extend(boot.to_le_bytes());
         bytes.extend(memory.unwrap_or(0).to_le_bytes());
-        if has_disks {
-            bytes.extend(disk_space.unwrap_or(0).to_le_bytes());
-        }
+        bytes.extend(disk_space.unwrap_or(0).to_le_bytes());
     }
 
     append_hash(bytes)
 }
 
-/// Decodes `PEERS` in any of its layouts. Returns `None` if the file is corrupt.
+/// Decodes `PEERS`. Returns `None` if the file is corrupt.
 pub fn decode_peers_file(bytes: &[u8]) -> Option<PeerStartRecords> {
-    PEERS_FILE_LAYOUTS.into_iter().find_map(|(magic, length)| {
-        let records = strip_magic_and_hash(bytes, magic).filter(|records| records.len() % length == 0)?;
-        let peers: Vec<_> = records.chunks(length).map(decode_peer_record).collect::<Option<_>>()?;
-
-        // The first two layouts share a magic, and a length can fit both: 160 bytes are five records of 32 bytes, or
-        // four of 40. In the right layout the node ids ascend. If four records are misread as five, a memory limit and
-        // then a much smaller boot counter appear as ids.
-        peers.is_sorted_by(|(one, _), (next, _)| one < next).then(|| peers.into_iter().collect())
-    })
+    let (records, []) = strip_magic_and_hash(bytes, PEERS_FILE_MAGIC)?.as_chunks::<PEER_RECORD_BYTES>()
+    else {
+        return None;
+    };
+    records.iter().map(|record| decode_peer_record(record)).collect()
 }
 
 /// Decodes one peer of `PEERS`. The memory limit and the disk capacity are unknown if they are absent or 0.
-fn decode_peer_record(record: &[u8]) -> Option<(NodeId, PeerStartRecord)> {
+pub(crate) fn decode_peer_record(record: &[u8]) -> Option<(NodeId, PeerStartRecord)> {
     let (node, rest) = record.split_first_chunk()?;
     let (disk, rest) = rest.split_first_chunk()?;
 
@@ -494,43 +480,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_peers_files_of_0_2_and_0_3_are_told_apart_at_every_number_of_peers() {
-        for (count, memory) in (1..=10).flat_map(|count| [(count, None), (count, Some(64 << 20))]) {
-            let record =
-                |id: u8| PeerStartRecord { disk: DiskId([id; 16]), boot: 9, memory, disk_space: None };
-            let peers: PeerStartRecords = (1..=count).map(|id| (NodeId(id.into()), record(id))).collect();
-            assert_eq!(decode_peers_file(&encode_peers_file(&peers)).as_ref(), Some(&peers));
-
-            let of_0_2 =
-                |id: u8| [&u64::from(id).to_le_bytes()[..], &[id; 16], &9_u64.to_le_bytes()].concat();
-            let file = b"RAFTPEER\x01\0\0\0".iter().copied().chain((1..=count).flat_map(of_0_2)).collect();
-            assert!(
-                memory.is_some() || decode_peers_file(&append_hash(file)) == Some(peers),
-                "{count} peers"
-            );
-        }
-    }
-
-    #[test]
     fn the_peers_file_has_its_golden_bytes() {
-        let peers = PeerStartRecords::from([
-            (
-                NodeId(1),
-                PeerStartRecord { disk: SAMPLE_DISK_ID, boot: 7, memory: Some(1 << 32), disk_space: None },
-            ),
-            (
-                NodeId(3),
-                PeerStartRecord { disk: DiskId([0xD3; 16]), boot: 1, memory: None, disk_space: None },
-            ),
-        ]);
-        let golden = "524146545045455201000000\
-                      0100000000000000d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d107000000000000000000000001000000\
-                      0300000000000000d3d3d3d3d3d3d3d3d3d3d3d3d3d3d3d301000000000000000000000000000000";
-        check_golden_file(&encode_peers_file(&peers), golden, decode_peers_file, peers.clone());
-        let peers = PeerStartRecords::from([(
-            NodeId(1),
-            PeerStartRecord { disk_space: Some(5 << 32), ..peers[&NodeId(1)] },
-        )]);
+        let record = PeerStartRecord {
+            disk: SAMPLE_DISK_ID,
+            boot: 7,
+            memory: Some(1 << 32),
+            disk_space: Some(5 << 32),
+        };
+        let peers = PeerStartRecords::from([(NodeId(1), record)]);
         let golden = "524146545045455202000000\
                       0100000000000000d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1070000000000000000000000010000000000000005000000";
         check_golden_file(&encode_peers_file(&peers), golden, decode_peers_file, peers.clone());

@@ -16,9 +16,9 @@ use bytes::Bytes;
 
 use super::Membership;
 use super::files::{ClusterRecord, StateFileError, StateFileWrite};
+use crate::raft::Raft;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::raft::membership::request::{AdminRequest, JoinRequest, JoinerWantedRole};
-use crate::raft::{Raft, Version};
 use crate::replica::effects::MembershipEffects;
 use crate::replica::stop::{StopReason, chain};
 use crate::wire::cluster::{BootstrapState, ClusterInitRequest};
@@ -145,8 +145,6 @@ impl Membership {
 
         let joiner = JoinRequest {
             incarnation: member.incarnation,
-            // Each connection checks the member's real protocol against the cluster version.
-            max_protocol: Version::NEWEST,
             address: member.address,
             // The member asks for a vote, takes nobody's place, and has no log yet.
             wanted_role: JoinerWantedRole::Vote { replacing: None },

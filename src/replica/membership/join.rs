@@ -31,8 +31,7 @@
 //!   another voter. `Copy` means a permanent learner, which only keeps a copy of the map.
 //! - The role that the node *has* is an [`OwnMemberRole`] in its own configuration, and a [`MemberRole`] in the
 //!   leader's member list.
-//! - At [cluster version](crate::replica::membership::versions) 1 the members are fixed ("static membership"), and a
-//!   configuration names neither data directories nor the cluster.
+//! - A [static](crate::raft::membership::static_voters) configuration names neither data directories nor the cluster.
 //! - Setting `fault` stops the node.
 
 use std::collections::BTreeMap;
@@ -65,7 +64,7 @@ const CHECKS_BEFORE_NAMING_ADDRESSES: u32 = 2;
 
 /// Ten checks (10 s), an interval with two uses:
 ///
-/// - It separates the join requests that a member sends only to be safe. A node at cluster version 1 sends them because
+/// - It separates the join requests that a member sends only to be safe. A static voter sends them because
 ///   the others may know a later configuration. A learner sends them because it may have been restarted to become a
 ///   voter.
 /// - A non-member that has found no leader for this long advises the operator.
@@ -374,8 +373,7 @@ impl Membership {
             return true;
         }
 
-        let asks_periodically = raft.configuration().cluster_version.has_static_membership()
-            || own_role == OwnMemberRole::Learner;
+        let asks_periodically = raft.configuration().is_static() || own_role == OwnMemberRole::Learner;
         asks_periodically && self.join.checks.is_multiple_of(CHECKS_PER_LIST_REQUEST)
     }
 
@@ -411,7 +409,6 @@ impl Membership {
     pub(super) fn own_join_request(&self, raft: &Raft) -> JoinRequest {
         JoinRequest {
             incarnation: self.admission.incarnation(),
-            max_protocol: self.admission.local.hello.protocol_max,
             address: self.admission.local.process.address.clone(),
             wanted_role: self.join.wanted_role,
             // A node with a log says which cluster that log belongs to, so that the leader can refuse a foreign log.
@@ -508,9 +505,9 @@ impl Membership {
                 let message = format!("node {id} is not let in yet: waiting for {waits_for}");
                 return self.join.log_progress(now, JoinLogTopic::Waiting, message);
             }
-            // The cluster has replaced this data directory. A log at cluster version 1 does not identify its cluster,
+            // The cluster has replaced this data directory. A static configuration does not identify its cluster,
             // so it may also be foreign.
-            AdminError::Retired { .. } if raft.configuration().cluster_version.has_static_membership() => {
+            AdminError::Retired { .. } if raft.configuration().is_static() => {
                 format!(
                     "this directory is another cluster's, or was replaced: keep it, and start node {id} with its own, or with a new one \
                  in place of {dir}"

@@ -64,9 +64,7 @@ mod status;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tick;
-pub(crate) mod versions;
-
-use std::sync::Arc;
+pub(crate) use std::sync::Arc;
 
 use raftmap_storage::types::NodeId;
 
@@ -88,7 +86,6 @@ use self::roster::Roster;
 use self::siblings::Siblings;
 pub use self::start::{MembershipSettings, RecoveredMembership};
 pub use self::status::NotServing;
-use crate::raft::Version;
 use crate::replica::effects::MembershipEffects;
 use crate::replica::stop::StopReason;
 
@@ -134,8 +131,6 @@ pub struct Membership {
     records: StoredRecords,
     /// What this node knows of other clusters that were restored from the same lost cluster.
     siblings: Siblings,
-    /// The highest cluster version that the log has had in this run. `None` while the log is empty.
-    highest_version: Option<Version>,
 }
 
 impl Membership {

@@ -104,10 +104,9 @@ impl Membership {
         let _only_accuses_less_if_lost = effects.store_state_file(StateFileWrite::Witnessed(records));
     }
 
-    /// Sends what was last stored of the members to `peer`, if it is connected and reads such records.
+    /// Sends what was last stored of the members to `peer`, if it is connected.
     pub fn send_witnessed(&self, peer: NodeId, effects: &mut impl MembershipEffects) {
-        let mut connected = self.admission.peers.connected();
-        if connected.any(|it| it.id == peer && it.hello().protocol_max.has_witnesses()) {
+        if self.is_connected_peer(peer) {
             let records = self.records.witnessed.clone().into_iter().collect();
             effects.send_peer_control_message(peer, PeerNote::Witnessed(records));
         }

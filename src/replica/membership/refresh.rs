@@ -78,7 +78,6 @@ impl Membership {
         }
 
         self.admission.publish(effects);
-        self.log_version_rise(raft);
     }
 
     /// Summarizes the log as it is now.

@@ -121,7 +121,6 @@ impl Membership {
             commit_marks: CommitMarkTracker::new(found.commit_mark),
             records: StoredRecords::new(found.boot.is_suspect, raft.highest_boot_count()),
             siblings,
-            highest_version: None,
         };
 
         // A crash may have come between storing the request of `init` and writing the log.
@@ -130,7 +129,6 @@ impl Membership {
             let summary = membership.current_log_summary(raft);
             membership.admission.set_log(summary);
         }
-        membership.log_version_rise(raft);
 
         // A node that was restored from a backup may have to wait for its peers before it serves.
         membership.update_sibling_wait();

@@ -60,9 +60,20 @@ impl Membership {
             .or_else(|| self.describe_suspect_wait(raft))
             .or_else(|| self.siblings.wait_message().map(String::from))
             .or_else(|| self.describe_init_wait(raft))
-            .or_else(|| self.describe_wait_for_raise(raft))
+            .or_else(|| self.describe_missing_static_voters(raft))
             .or_else(|| self.describe_outdated_peer(raft))
             .or_else(|| self.join.waits_for.clone())
+    }
+
+    /// Describes the voters whose disk ids this leader lacks, so that it takes no writes. Returns `None` if there is none.
+    pub fn describe_missing_static_voters(&self, raft: &Raft) -> Option<String> {
+        let missing = raft.missing_static_voters();
+        let first = missing.first()?;
+        let names = Vec::from_iter(missing.iter().map(|id| format!("node {id}"))).join(", ");
+        Some(format!(
+            "the data has cluster version 1, and takes no writes until all its voters have answered, but there is no answer \
+             from {names}: start each with this release; if none of them will return, use `Clerk::remove_member` for {first}"
+        ))
     }
 
     /// Returns the logged error about a voter that is connected to another process of this data directory, if any.

@@ -66,7 +66,6 @@ fn configuration_with_disks(cluster: ClusterUuid, voters: &[(u64, u8)]) -> Confi
     };
     let members = voters.iter().map(member).collect();
     Configuration {
-        cluster_version: Version::NEWEST,
         origin: cluster.concat_with_parent_id(None),
         members,
         ..Configuration::from_bootstrap_voters(&[].into())
@@ -187,8 +186,8 @@ impl NodeSetup {
 
     fn local_handshake(&self) -> LocalHandshake {
         let hello = MemberHello {
-            protocol_min: Version::V1,
-            protocol_max: Version::NEWEST,
+            protocol_min: Version(1),
+            protocol_max: Version::PROTOCOL,
             features: 0,
             cluster: self.name,
             node: NodeId(self.id),
@@ -230,7 +229,7 @@ impl NodeSetup {
         let (membership, mut configurations, mut tail) =
             (self.committed.membership(), Vec::new(), Vec::new());
         let snapshot = SnapshotId { position: self.snapshot, length: 1, digest: [0; 32] };
-        let snapshot = (self.committed.cluster_version.has_dynamic_membership()).then_some(snapshot);
+        let snapshot = (self.committed.has_disk_ids()).then_some(snapshot);
         match snapshot {
             Some(_) => configurations.push((self.snapshot.index, Arc::new(self.committed.clone()))),
             None => tail.push(self.bootstrap(membership.voters.clone()).entry().unwrap()),

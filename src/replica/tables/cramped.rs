@@ -177,8 +177,7 @@ impl Tables {
 
     /// Estimates the disk space of a snapshot's file, without any pairs.
     pub(super) fn snapshot_file_bytes(&self, map: &StateMachine) -> u64 {
-        let ttls = if map.allows_ttls_in_tables() { 0 } else { map.ttl_bytes() };
-        map.sessions_len() as u64 * SESSION_BYTES + ttls + 2 * self.sizes().block_bytes as u64
+        map.sessions_len() as u64 * SESSION_BYTES + 2 * self.sizes().block_bytes as u64
     }
 
     /// Returns the bytes of `count` trees, of the size that the memory allows.

@@ -119,11 +119,9 @@ impl Tables {
         self.snapshots.is_latest_whole = has_built_table;
     }
 
-    /// Returns whether the map has tables, or may move to them. A member with peers waits until an old log is raised,
-    /// because its snapshots must suit their configuration.
-    pub fn are_allowed(&self, map: &StateMachine, view: ReplicaView) -> bool {
-        let version_allows = view.is_sole_member || view.cluster_allows_tables;
-        map.has_tables() || (self.move_threshold().is_some() && version_allows)
+    /// Returns whether the map has tables, or may move to them.
+    pub fn are_allowed(&self, map: &StateMachine) -> bool {
+        map.has_tables() || self.move_threshold().is_some()
     }
 
     /// Returns the size in bytes above which a map in memory moves to tables, or `None` if this node's settings keep
@@ -151,7 +149,7 @@ impl Tables {
     /// Returns whether the map is in memory, has outgrown that memory or opens slowly, and can move to tables.
     #[inline]
     pub fn is_move_due(&self, map: &StateMachine, view: ReplicaView) -> bool {
-        if self.are_unneeded(map) || map.has_tables() || !self.are_allowed(map, view) {
+        if self.are_unneeded(map) || map.has_tables() || !self.are_allowed(map) {
             return false;
         }
 

@@ -51,9 +51,6 @@ const SOCKET_DESCRIPTORS_PER_MAP: u64 = 6;
 const SHARED_MEMORY_MIN_DIVISOR: u64 = 4;
 /// A map that stays in memory needs an eighth of its size in addition, for the rest of the node.
 const IN_MEMORY_MARGIN_DIVISOR: u64 = 8;
-/// A map with tables needs this many times the memory of its TTLs. The block cache and the changes in memory take up to
-/// as much as the TTLs.
-const MEMORY_TO_TTL_RATIO: u64 = 2;
 
 const MEBIBYTE: u64 = 1 << 20;
 
@@ -72,8 +69,8 @@ pub enum MemorySource {
 /// What a map uses of its process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MapUsage {
-    /// The memory that no flush to a table can free: the whole map while it is in memory, and with tables the TTLs that
-    /// stay in memory.
+    /// The memory that no flush to a table can free: the whole map while it is in memory, and with tables the changes
+    /// of a read-only map.
     pub bytes: u64,
     /// Whether the map has tables.
     pub has_tables: bool,
@@ -106,24 +103,14 @@ pub struct ProcessShare {
     pub memory_bytes: u64,
     /// Whether these maps together are larger than a single map may be in memory.
     pub is_crowded: bool,
-    /// The memory that TTLs take in the other maps with tables.
-    ///
-    /// The intermediate result of [`ProcessUsage::common_share`] belongs to no map yet, so there every map counts as
-    /// another map.
-    pub others_ttl_bytes: u64,
     /// The number of tables at which the map must merge some, because it may keep file descriptors only for fewer.
     pub tables_max: usize,
 }
 
 impl ProcessShare {
     /// The share of a map that is alone in its process.
-    pub const WHOLE: Self = Self {
-        maps: 1,
-        memory_bytes: u64::MAX,
-        is_crowded: false,
-        others_ttl_bytes: 0,
-        tables_max: TABLES_MAX,
-    };
+    pub const WHOLE: Self =
+        Self { maps: 1, memory_bytes: u64::MAX, is_crowded: false, tables_max: TABLES_MAX };
 }
 
 /// The usage of all maps in a process.
@@ -207,7 +194,6 @@ impl ProcessUsage {
             maps,
             memory_bytes,
             is_crowded: total_bytes > move_threshold,
-            others_ttl_bytes: self.sum(|_, map| map.ttl_bytes()),
             tables_max: self.tables_max(limits.open_files.unwrap_or(u64::MAX)),
         }
     }
@@ -241,11 +227,6 @@ impl ProcessUsage {
 }
 
 impl MapUsage {
-    /// Returns the memory of the map's TTLs if it has tables, and 0 otherwise.
-    fn ttl_bytes(self) -> u64 {
-        if self.has_tables { self.bytes } else { 0 }
-    }
-
     /// Returns this map's share of the process, given the [common](ProcessUsage::common_share) share.
     pub fn share(self, source: MemorySource, common: ProcessShare) -> ProcessShare {
         let tables_max = if self.has_tables { common.tables_max } else { TABLES_MAX };
@@ -255,7 +236,7 @@ impl MapUsage {
             return ProcessShare { tables_max, ..ProcessShare::WHOLE };
         }
 
-        ProcessShare { others_ttl_bytes: common.others_ttl_bytes - self.ttl_bytes(), tables_max, ..common }
+        ProcessShare { tables_max, ..common }
     }
 }
 
@@ -266,10 +247,8 @@ pub enum MemoryNeed {
     ReadOnly,
     /// The disk is too small for the map to move to tables.
     NoRoomForTables,
-    /// The node's settings or the cluster version allow no tables.
+    /// The node's settings allow no tables.
     TablesNotAllowed,
-    /// The map has tables, but its TTLs stay in memory.
-    Ttls,
     /// Each map of the process needs its own threads and buffers.
     ManyMaps,
 }
@@ -296,7 +275,6 @@ impl MemoryNeed {
                 bytes.saturating_add(bytes / IN_MEMORY_MARGIN_DIVISOR)
             }
             Self::ManyMaps => bytes,
-            Self::Ttls => bytes.saturating_mul(MEMORY_TO_TTL_RATIO),
         };
 
         if needed <= memory { Ok(()) } else { Err(MemoryShortage { need: self, needed, memory }) }
@@ -313,12 +291,11 @@ impl fmt::Display for MemoryShortage {
             MemoryNeed::NoRoomForTables => {
                 ("its disk has no room to move it to tables", ", or free disk space")
             }
-            MemoryNeed::TablesNotAllowed => ("its settings or its cluster version allow no tables", ""),
+            MemoryNeed::TablesNotAllowed => ("its settings allow no tables", ""),
             MemoryNeed::ManyMaps => (
                 "the threads and buffers of the other maps in this process count against its `ulimit`",
                 ", or open fewer maps at once",
             ),
-            MemoryNeed::Ttls => ("its TTLs stay in memory", ", at least until some of them have expired"),
         };
 
         write!(
@@ -340,9 +317,9 @@ impl Tables {
             map.footprint()
         } else if self.sizes().is_read_only {
             // A read-only map cannot flush its changes.
-            map.ttl_bytes() + tree_bytes(map)
+            tree_bytes(map)
         } else {
-            map.ttl_bytes()
+            0
         }
     }
 
@@ -392,28 +369,22 @@ impl Tables {
         // Find the reason why a move to tables cannot save memory:
         //
         // - The map is read-only.
-        // - The map has moved already, and its TTLs stay in memory.
-        // - The settings and the cluster version allow tables (`are_allowed`), but the disk is too small for the first
+        // - The settings allow tables (`are_allowed`), but the disk is too small for the first
         //   table and a merge of it (`holds_first_table`).
         //
         // In any other case there is nothing to check here.
         let need = if self.sizes().is_read_only {
             MemoryNeed::ReadOnly
-        } else if map.has_tables() {
-            MemoryNeed::Ttls
-        } else if self.are_allowed(map, view) && !view.disk.holds_first_table(map.bytes_after_full_merge()) {
+        } else if !map.has_tables()
+            && self.are_allowed(map)
+            && !view.disk.holds_first_table(map.bytes_after_full_merge())
+        {
             MemoryNeed::NoRoomForTables
         } else {
             return Ok(());
         };
 
-        // Other maps can move to tables too, so only their TTLs compete with this map's TTLs.
-        let taken_by_others = if need == MemoryNeed::Ttls {
-            MEMORY_TO_TTL_RATIO * self.process_share.others_ttl_bytes
-        } else {
-            others_bytes
-        };
-        let available = self.sizes().memory_bytes.saturating_sub(taken_by_others);
+        let available = self.sizes().memory_bytes.saturating_sub(others_bytes);
         need.check(self.unflushable_bytes(map), available)
     }
 }

@@ -126,8 +126,6 @@ pub struct ReplicaView {
     pub is_sole_member: bool,
     /// Another member votes, and so has a copy of the map.
     pub has_other_voter: bool,
-    /// The cluster version allows tables, and can no longer be lowered.
-    pub cluster_allows_tables: bool,
     /// A snapshot is being written, or has been taken and waits to be written.
     pub is_writing_snapshot: bool,
     /// Another member is receiving a stream of records from this node's tables, or is still behind after such a stream.

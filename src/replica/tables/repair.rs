@@ -166,27 +166,18 @@ impl Tables {
         self.repair.is_awaited
     }
 
-    /// Returns whether this node may ask a leader for a repair. Below cluster version 4, the leader may not understand
-    /// the report that carries the request.
-    fn can_report_damage(&self, view: ReplicaView) -> bool {
-        self.config.repair_enabled && view.cluster_allows_tables
-    }
-
     /// Returns whether a leader can replace this member's map.
     pub fn can_be_repaired(&self, view: ReplicaView) -> bool {
-        self.can_report_damage(view) && view.has_other_voter
+        self.config.repair_enabled && view.has_other_voter
     }
 
     /// Returns a message for the operator that describes the damage and its remedy, or `None` if there is no damage.
     pub fn damage_message(&self, view: ReplicaView) -> Option<String> {
         let damage = self.damage()?;
-        let remedy = match (view.has_other_voter, self.can_report_damage(view)) {
+        let remedy = match (view.has_other_voter, self.config.repair_enabled) {
             (true, true) => {
                 "this node serves nothing until a leader with intact tables has sent it the map: start any member that is \
                  down; only if no member at all has intact tables, restore a backup"
-            }
-            (true, false) if self.config.repair_enabled => {
-                "a repair needs cluster version 4: keep the directory, and replace this member"
             }
             (true, false) => "repair is turned off: keep the directory, and replace this member",
             (false, _) if damage.is_missing => {

@@ -110,10 +110,7 @@ impl Tables {
     #[inline]
     pub(super) fn opens_slowly(&self, map: &StateMachine) -> bool {
         let Some(limits) = self.sizes().quick_open else { return false };
-
-        // Stored data of an old cluster version keeps its format until that version has risen.
         map.footprint() > limits.map_bytes
-            && map.allows_ttls_in_tables()
             && self.disk_capacity.is_some_and(|capacity| capacity >= limits.disk_bytes)
             && self.is_disk_ample(map)
     }
@@ -127,7 +124,7 @@ impl Tables {
     /// Returns whether a map that moves to tables keeps its records in memory.
     pub(super) fn keeps_copy_after_move(&self, map: &StateMachine) -> bool {
         let sizes = self.sizes();
-        sizes.quick_open.is_some() && map.allows_ttls_in_tables() && map.footprint() <= sizes.map_bytes
+        sizes.quick_open.is_some() && map.footprint() <= sizes.map_bytes
     }
 
     /// Returns the size that the block cache should have.

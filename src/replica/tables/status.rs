@@ -60,7 +60,7 @@ impl Tables {
         // A map that has moved to tables stays there, however small it becomes.
         let map_bytes = if map.has_tables() { Some(0) } else { self.move_threshold() };
 
-        let sets_quota = view.cluster_allows_tables && self.are_allowed(map, view);
+        let sets_quota = self.are_allowed(map);
         MemberTableReport {
             base,
             map_bytes,
@@ -120,7 +120,7 @@ impl Tables {
             tree_bytes: tree_bytes(map),
             cache_bytes: table.cache().bytes(),
             cache_limit_bytes: self.cache_bytes(map),
-            ttl_bytes: map.ttl_bytes(),
+            ttl_bytes: 0,
             ttl_limit_bytes: 0,
             cache_hits: lookups.data_hits,
             cache_misses: lookups.data_misses,

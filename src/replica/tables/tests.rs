@@ -53,12 +53,7 @@ impl Member {
             tables: Tables::new(config, &map),
             map,
             dir: TableDir::new(fs, Path::new("/d"), DiskId([1; 16]), BlockCache::new(1 << 20)),
-            view: ReplicaView {
-                is_leader: true,
-                has_other_voter: true,
-                cluster_allows_tables: true,
-                ..ReplicaView::default()
-            },
+            view: ReplicaView { is_leader: true, has_other_voter: true, ..ReplicaView::default() },
             disk: OwnDisk::default(),
             now: Duration::from_secs(1),
             room: None,
@@ -97,7 +92,6 @@ impl Member {
         self.tables.on_snapshot_taken(&self.map);
         let frozen = self.map.frozen().unwrap();
         let mut writer = self.dir.create(frozen.name(), frozen.tombstone_horizon_index()).unwrap();
-        writer.set_format(frozen.table_format());
         frozen.records().try_for_each(|record| writer.add(record)).unwrap();
         self.tables.on_flushed(&mut self.map, writer.publish().unwrap()).unwrap();
         self.tables.on_snapshot_written();
@@ -279,7 +273,6 @@ fn a_merge_without_room_begins_after_a_scheduled_sweep_has_found_some() {
 #[test]
 fn a_merge_of_packed_tables_is_promised_the_room_of_their_records() {
     let mut member = Member::new();
-    member.map.allow_ttls_in_tables();
     member.put_table(0..40);
     assert_eq!(member.run_jobs(), [2]);
     member.put_table(0..40);
@@ -610,7 +603,6 @@ fn tables_beyond_the_descriptors_of_a_map_go_in_one_merge() {
 fn a_read_only_map_gives_up_its_copy_once_other_maps_need_the_memory() {
     let mut member = Member::new();
     member.put_table(0..2_000);
-    member.map.allow_ttls_in_tables();
     let copy = member.map.load_resident_copy(Default::default(), || false).unwrap().unwrap();
     member.map.adopt_resident_copy(copy);
 
@@ -626,7 +618,6 @@ fn only_a_large_and_fast_load_in_key_order_drops_the_copy() {
     let drops_copy = |first: u32, pairs: u32, pause: Duration| {
         let mut member = Member::new();
         member.put_table(1_000..1_001);
-        member.map.allow_ttls_in_tables();
         let copy = member.map.load_resident_copy(Default::default(), || false).unwrap().unwrap();
         member.map.adopt_resident_copy(copy);
         member.tables.sizes.quick_open =
@@ -666,10 +657,10 @@ fn a_damaged_member_reports_that_and_merges_nothing_until_the_block_is_readable(
 
 #[test]
 fn a_damaged_node_awaits_repair_only_if_another_voter_can_send_the_map() {
-    for (has_other_voter, cluster_allows_tables) in [(true, true), (true, false), (false, true)] {
+    for has_other_voter in [true, false] {
         let mut member = Member::new();
-        member.view = ReplicaView { has_other_voter, cluster_allows_tables, ..member.view };
+        member.view = ReplicaView { has_other_voter, ..member.view };
         member.damage();
-        assert_eq!(member.tables.awaits_repair(), has_other_voter && cluster_allows_tables);
+        assert_eq!(member.tables.awaits_repair(), has_other_voter);
     }
 }

@@ -172,7 +172,7 @@ fn a_span_is_no_larger_than_the_clusters_limits_allow_an_entry_to_be() {
     let replica = |id| {
         let raft = raft_with_log((1, 0), id, &membership, limits, None);
         let config = ReplicaConfig { pending_max: 64, ..replica_config(&membership, None) };
-        replica_from_setup(&NodeSetup::empty(id).on_disk(0), raft, limits, config)
+        replica_from_setup(&NodeSetup::empty(id).on_disk(id as u8), raft, limits, config)
     };
     let mut cluster = TestCluster::from_replicas((1..=3).map(replica).collect());
     let leader = cluster.leader();

@@ -14,7 +14,6 @@ fn cluster_promoting_a_joiner() -> (TestCluster, [usize; 3]) {
     cluster.run_ticks(1_100);
     let join = RequestBody::AdminRequest(AdminRequest::Join(JoinRequest {
         incarnation: cluster.incarnation(joiner),
-        max_protocol: Version::NEWEST,
         address: address(member_at(joiner).id).into(),
         wanted_role: JoinerWantedRole::Vote { replacing: None },
         origin: None,

@@ -96,7 +96,7 @@ pub(super) fn cluster_with_config(
     max_raft_state: Option<u64>,
     adjust: fn(ReplicaConfig) -> ReplicaConfig,
 ) -> TestCluster {
-    let configuration = configuration_of(&three_voters(), |id| DiskId([id.0 as u8; 16]));
+    let configuration = configuration_of(&three_voters());
     cluster_of(
         vec![(Index(0), Arc::new(configuration))],
         adjust(replica_config(&three_voters(), max_raft_state)),
@@ -131,7 +131,7 @@ fn a_log_of_cluster_version_1_takes_writes_only_once_all_voters_have_answered_an
     assert_eq!(value_of(cluster.call(leader, RequestBody::Read(get_query()))), "");
     let refusal = cluster.call(leader, RequestBody::Open);
     assert!(format!("{refusal:?}").contains("no answer from node 3"), "{refusal:?}");
-    assert_eq!(cluster.nodes[leader].0.raft().configuration().cluster_version, Version::V1);
+    assert!(cluster.nodes[leader].0.raft().configuration().is_static());
 
     cluster.partitioned.clear();
     cluster.run_ticks(100);
@@ -139,7 +139,6 @@ fn a_log_of_cluster_version_1_takes_writes_only_once_all_voters_have_answered_an
     let incarnations = Vec::from_iter((0..3).map(|at| cluster.incarnation(at)));
     for (replica, _) in &cluster.nodes {
         let configuration = replica.raft().configuration();
-        assert_eq!(configuration.cluster_version, Version::NEWEST);
         assert!(configuration.voters().eq(incarnations.iter().copied()));
     }
 }
@@ -210,7 +209,6 @@ fn a_member_with_a_new_disk_gets_a_snapshot_and_votes_again() {
     cluster.connect_to_all(lost);
     let joiner = JoinRequest {
         incarnation: cluster.incarnation(lost),
-        max_protocol: Version::NEWEST,
         address: address(member_at(lost).id).into(),
         wanted_role: JoinerWantedRole::Vote { replacing: None },
         origin: None,

@@ -8,7 +8,7 @@ fn cluster_with_round_in_progress() -> (TestCluster, usize, SessionId, Index) {
     let replica = |id| {
         let raft = raft_with_log((1, 0), id, &membership, Limits::default(), None);
         let config = ReplicaConfig { pending_max: 100, ..replica_config(&membership, None) };
-        replica_from_setup(&NodeSetup::empty(id).on_disk(0), raft, Limits::default(), config)
+        replica_from_setup(&NodeSetup::empty(id).on_disk(id as u8), raft, Limits::default(), config)
     };
     let mut cluster = TestCluster::from_replicas((1..=3).map(replica).collect());
     let leader = cluster.leader();

@@ -79,7 +79,7 @@ fn a_log_bound_that_grows_with_the_map_makes_snapshots_less_frequent() {
         let raft = raft_with_log((1, 0), 1, &membership, limits, Some(BOUND));
         let config = ReplicaConfig { log_growth, ..replica_config(&membership, Some(BOUND)) };
         let mut cluster = TestCluster::from_replicas(vec![replica_from_setup(
-            &NodeSetup::empty(1).on_disk(0),
+            &NodeSetup::empty(1).on_disk(1),
             raft,
             limits,
             config,

@@ -83,7 +83,7 @@ impl TableCluster {
 
     fn sole_node_with(adjust: impl FnOnce(ReplicaConfig) -> ReplicaConfig) -> Self {
         let (limits, membership) = (Limits::default(), StaticMembership { voters: [NodeId(1)].into() });
-        let configurations = vec![(Index(0), Arc::new(configuration_of(&membership, |_| DiskId([1; 16]))))];
+        let configurations = vec![(Index(0), Arc::new(configuration_of(&membership)))];
         let log = PersistedRaftState { configurations, ..recovered_log((1, 0), &membership, limits) };
         let raft = Raft::new(RaftConfig { disk: DiskId([1; 16]), ..raft_config(1, MAX_RAFT_STATE) }, log)
             .expect("valid");

@@ -126,12 +126,6 @@ impl Transfers {
         self.members.get(&peer).and_then(|member| member.connection.report).unwrap_or_default()
     }
 
-    /// Returns whether every member that has sent a report can keep a map of `map_bytes` in memory.
-    pub fn fits_all_memories(&self, map_bytes: u64) -> bool {
-        let mut limits = self.members.values().filter_map(|member| member.connection.report?.map_bytes);
-        limits.all(|limit| map_bytes <= limit)
-    }
-
     /// Queues `peer` until this node has written its next snapshot.
     pub fn wait_for_snapshot(&mut self, peer: Incarnation) {
         self.waiting.push(peer);
@@ -229,8 +223,7 @@ impl Transfers {
             return None;
         }
 
-        let is_streamed = configuration.cluster_version.allows_tables()
-            && live_bytes.is_some_and(|live_bytes| member.connection.needs_stream(live_bytes));
+        let is_streamed = live_bytes.is_some_and(|live_bytes| member.connection.needs_stream(live_bytes));
 
         // The member's base may be at or beyond this snapshot. The member then ignores the stream, but the stream must
         // still be valid, so it begins below the snapshot's index.

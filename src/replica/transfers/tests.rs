@@ -2,7 +2,6 @@
 
 use super::member::REPORT_TIMEOUT_TICKS;
 use super::*;
-use crate::raft::Version;
 use crate::replica::backoff::FIRST_PAUSE_TICKS;
 use crate::replica::tables::tests::Member;
 
@@ -24,12 +23,7 @@ impl Leader {
         let peer = Incarnation { id: PEER, disk: voters.disk_of(PEER).unwrap() };
         let mut transfers = Transfers::default();
         transfers.on_connected(PEER, false);
-        Self {
-            member,
-            transfers,
-            configuration: Configuration { cluster_version: Version::V4, ..voters }.into(),
-            to: Recipient { peer, boot_count: 1 },
-        }
+        Self { member, transfers, configuration: voters.into(), to: Recipient { peer, boot_count: 1 } }
     }
 
     fn snapshot(&self) -> SnapshotId {

@@ -24,7 +24,7 @@ pub(crate) const CLOCK_BASELINES_MAX: usize = 4;
 
 /// A baseline that has lasted for this long, a day, is trusted as much as any other. This bounds how long a clock that
 /// was ahead can cast doubt on the right one.
-pub(super) const BASELINE_TRUSTED_AFTER_MS: u64 = 86_400_000;
+pub(crate) const BASELINE_TRUSTED_AFTER_MS: u64 = 86_400_000;
 
 /// One offset from log time at which the wall clock has been seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl ClockBaselines {
     }
 
     /// Returns the baseline with the largest offset.
-    pub(super) fn highest(&self) -> Option<ClockBaseline> {
+    pub(crate) fn highest(&self) -> Option<ClockBaseline> {
         self.list.iter().copied().max_by_key(|baseline| baseline.offset_ms)
     }
 

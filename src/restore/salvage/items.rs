@@ -53,6 +53,16 @@ impl<'a> Layer<'a> {
         })
     }
 
+    /// Returns a layer with `ttls`, which are all TTLs of `map` in key order.
+    pub(super) fn listed_expiries(
+        map: &StateMachine,
+        mut ttls: Vec<(Bytes, LogTime)>,
+    ) -> Result<Self, RestoreError> {
+        Self::of_map(map, true, move || {
+            Ok(ttls.drain(..).map(|(key, end)| expiry_record(key, end)).collect())
+        })
+    }
+
     /// Returns a layer with all records of `map`. `read_more` returns the next few, and none at the end.
     fn of_map(
         map: &StateMachine,

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::UnnamedFileFs;
 use raftmap_storage::snapshot::SnapshotError;
-use raftmap_storage::table::{KeySorter, Table, TableFormat, TableName, TablePart, TableRecord, TableWriter};
+use raftmap_storage::table::{KeySorter, Table, TableName, TablePart, TableRecord, TableWriter};
 use raftmap_storage::types::{ClusterId, Index, Position};
 
 use self::layers::{KeyState, Layer, Layers, Step};
@@ -35,7 +35,7 @@ use super::doubts::{Doubts, KeyRange};
 use super::snapshot::{scratch_error, scratch_tables};
 use super::source::{OpenedSource, up_to_date_rank};
 use crate::kv::{LeaseKind, Limits, LogTime, RecordCounts, StateMachine, queue_key_of};
-use crate::raft::Version;
+use crate::migrate;
 use crate::raft::membership::configuration::Configuration;
 use crate::restore::progress::{self, ProgressReporter};
 use crate::server::io::snapshot::lease_marks::LeaseMarks;
@@ -102,8 +102,8 @@ pub(super) fn salvage<F: Fs>(
     }
 
     // An intact snapshot file may itself have all TTLs, or show that there are none.
-    if damaged.file.is_some() && (!head.allows_ttls_in_tables() || head.keys_with_ttl_count() == 0) {
-        expiries = vec![Layer::expiries_of_map(&head, true)?];
+    if let Some(ttls) = damaged.file.as_ref().and_then(migrate::ttls::all_in_file) {
+        expiries = vec![Layer::listed_expiries(&head, ttls)?];
     }
 
     let index = position.index.0;
@@ -144,9 +144,9 @@ fn head_of(damaged: &DamagedSnapshot, older: Option<&StateMachine>) -> Option<St
         return Some(head);
     }
 
-    // Beside tables of the first format, the TTLs were in the file.
+    // The tables must have the TTLs, now that the file is lost.
     let newest = damaged.tables.iter().max_by_key(|table| table.name().through);
-    if damaged.content.is_none() && newest?.format() == TableFormat::First {
+    if damaged.content.is_none() && !migrate::ttls::are_held_by(newest?.format()) {
         return None;
     }
 
@@ -168,15 +168,12 @@ fn settings_at<F: Fs>(
     let Some(header) = header else {
         let cluster = sources[own].log.as_ref()?.identity()?.cluster;
         let empty = Configuration::from_bootstrap_voters(&BTreeSet::new());
-        return Some((cluster, Configuration { cluster_version: Version::NEWEST, ..empty }));
+        return Some((cluster, empty));
     };
 
-    // The header of a backup has marks of leases among its revoked keys. And the cluster version may have risen since an older one.
+    // The header of a backup has marks of leases among its revoked keys.
     let mut configuration = header.configuration.clone();
     LeaseMarks::take_from(&mut configuration);
-    if header.position != position {
-        configuration.cluster_version = Version::NEWEST;
-    }
     Some((header.authority, configuration))
 }
 
@@ -202,9 +199,7 @@ impl<'a> SalvageOutput<'a> {
         let dir = scratch_tables();
         let create = || {
             let name = TableName { after: 0, through: index };
-            let mut writer = dir.create(name, index).map_err(|error| scratch_error(source, error))?;
-            writer.set_format(TableFormat::Second);
-            Ok::<_, RestoreError>(writer)
+            dir.create(name, index).map_err(|error| scratch_error(source, error))
         };
 
         let expiry_queue = KeySorter::new(&dir, index, TablePart::ExpiryQueue);

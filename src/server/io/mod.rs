@@ -17,7 +17,6 @@ pub(crate) mod clock_file;
 pub mod cluster_name;
 pub mod driver;
 pub(crate) mod effects;
-pub(crate) mod format;
 pub mod inbox;
 pub mod jobs;
 pub(crate) mod leader_client;

@@ -303,8 +303,8 @@ mod tests {
     use raftmap_storage::types::{DiskId, Index};
 
     use super::*;
+    use crate::raft::Incarnation;
     use crate::raft::membership::request::JoinRequest;
-    use crate::raft::{Incarnation, Version};
     use crate::wire::members::JoinerWantedRole;
 
     const REMOVED: NodeId = NodeId(7);
@@ -362,7 +362,6 @@ mod tests {
         let wanted_role = JoinerWantedRole::Copy;
         let join = RequestBody::AdminRequest(AdminRequest::Join(JoinRequest {
             incarnation,
-            max_protocol: Version::V2,
             address,
             wanted_role,
             origin: None,

@@ -43,6 +43,7 @@ use crate::replica::membership::files::{
 use crate::replica::membership::lineage::RestoreLineage;
 use crate::replica::stop::chain;
 use crate::replica::tables::damage::ScrubResumeMark;
+use crate::replica::wall_clock::file::encode_clock_file;
 use crate::server::directory_use::read_member_note;
 use crate::server::io::node_state::lock;
 use crate::server::member_note::MemberNote;
@@ -179,7 +180,7 @@ impl<F: Fs> StateFiles<F> {
                 );
             }
             StateFileWrite::Clock(anchor) => {
-                let bytes = super::clock_file::encode_clock_file(self.disk, anchor);
+                let bytes = encode_clock_file(self.disk, anchor);
                 self.warn_unless_written(LOG_CLOCK_FILE, self.overwrite(LOG_CLOCK_FILE, &bytes, true));
             }
             StateFileWrite::ChangedKeys(summary) => {

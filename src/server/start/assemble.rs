@@ -336,7 +336,7 @@ fn gather_handles(
         identity_reloader: network.identity_reloader,
         endpoint,
     });
-    RunningNode { clerk, link, network, soft_state, options: Box::new(options), rises_to: None, runtime }
+    RunningNode { clerk, link, network, soft_state, options: Box::new(options), runtime }
 }
 
 /// Creates the node's own client, and connects it to the replica's inbox in `shared`.

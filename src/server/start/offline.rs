@@ -4,8 +4,7 @@
 //!
 //! 1. [`recover_private_map`] locks the directory, recovers the log and loads the snapshot.
 //! 2. `RunningNode::start_private` starts the threads.
-//! 3. `RunningNode::finish_private_open` waits until the node has elected itself and has applied its log. If the open
-//!    [raises](crate::raft::membership::upgrade) the map's cluster version, it waits for that too.
+//! 3. `RunningNode::finish_private_open` waits until the node has elected itself and has applied its log.
 //!
 //! A private map that several processes share is opened by `hosting::sharing`. The [host](crate::hosting::sharing)
 //! takes the same steps.
@@ -24,8 +23,6 @@ use super::assemble;
 use super::blocking::open_on_blocking_thread;
 use super::directory::{self, StartFuture};
 use super::open::OpenedNode;
-use crate::clerk::DEFAULT_DEADLINE;
-use crate::raft::Version;
 use crate::replica::machine::{LogGrowthPolicy, ReplicaInput};
 use crate::replica::stop::{StopReason, chain};
 use crate::server::config::NodeConfig;
@@ -36,10 +33,7 @@ use crate::server::kind::NodeKind;
 use crate::server::open_options::OpenOptions;
 use crate::server::options::NodeOptions;
 use crate::server::running::RunningNode;
-use crate::wire::client::{RequestBody, ResponseBody};
-
-/// How often an open asks whether the cluster version has risen.
-const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(5);
+use crate::wire::client::RequestBody;
 
 impl RunningNode {
     /// Begins to open a private map that is not shared.
@@ -80,9 +74,7 @@ impl RunningNode {
         options: NodeOptions,
         recovered: OpenedNode<F>,
     ) -> Result<Self, StartError> {
-        let rises_to = recovered.replica.raft().target_cluster_version().filter(|_| !options.is_read_only());
-        let mut node = assemble::start_node(fs, options, None, recovered)?;
-        node.rises_to = rises_to;
+        let node = assemble::start_node(fs, options, None, recovered)?;
         if node.options.is_read_only() {
             node.clerk.refuse_writes();
         }
@@ -101,9 +93,6 @@ impl RunningNode {
         // replica has not stopped meanwhile.
         let serves = async {
             self.clerk.with_deadline(Duration::MAX).read_index().await?;
-            if let Some(version) = self.rises_to {
-                self.wait_for_version(version).await;
-            }
             self.link.request(RequestBody::Status).await
         };
         if let Err(error) = serves.await {
@@ -121,23 +110,6 @@ impl RunningNode {
             self.compact_if_wasteful().await;
         }
         Ok(())
-    }
-
-    /// Waits until the map has risen to `version`, so that its first calls already get that version's rules. For
-    /// example, a lock is an ordinary key if it is taken below version 7.
-    ///
-    /// A map must open even if it cannot be written, so a full disk or a timeout ends the wait.
-    async fn wait_for_version(&self, version: Version) {
-        let poll = async {
-            while let Ok(ResponseBody::Metrics(metrics)) = self.link.request(RequestBody::Metrics).await
-                && metrics.settled_cluster_version() < version
-                && let Ok(ResponseBody::Status(status)) = self.link.request(RequestBody::Status).await
-                && !status.no_space
-            {
-                tokio::time::sleep(VERSION_POLL_INTERVAL).await;
-            }
-        };
-        let _rises_later = tokio::time::timeout(DEFAULT_DEADLINE, poll).await;
     }
 }
 

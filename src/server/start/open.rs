@@ -3,7 +3,7 @@
 //! [`open_node`] chooses the node's sizes and decides which cluster the directory belongs to. The recovery itself then
 //! takes these steps:
 //!
-//! 1. Lock the directory, and recover the log and the small *state files* beside it.
+//! 1. Lock the directory, and recover the log, [migrate](crate::migrate) old data, and read the small *state files*.
 //! 2. Load the map from the log's snapshot, or create an empty map.
 //! 3. If the directory was restored from a backup, check whether its log has writes of its own.
 //! 4. Check the options against the log, and build the Raft core and the replica, in the submodule `build`.
@@ -40,6 +40,7 @@ use super::sizes::NodeSizeLimits;
 use super::snapshot::{LoadedSnapshot, SnapshotLoader};
 use super::{directory, restored, whole};
 use crate::kv::{Limits, StateMachine};
+use crate::migrate;
 use crate::raft::Incarnation;
 use crate::raft::entry::{self, CONFIGURATION};
 use crate::raft::membership::configuration::Configuration;
@@ -51,7 +52,6 @@ use crate::replica::tables::QuickOpenLimits;
 use crate::replica::tables::memory::MemorySource;
 use crate::replica::tables::sizes::TableSizeLimits;
 use crate::server::StartError;
-use crate::server::io::format;
 use crate::server::io::memory;
 use crate::server::io::process::ProcessRegistration;
 use crate::server::io::state_files::{self, StateFiles};
@@ -275,8 +275,8 @@ struct RecoveredDirectory<F: Fs> {
     /// What the state files say about the node's membership.
     membership: RecoveredMembership,
     files: StateFiles<F>,
-    /// The cluster's configurations (its lists of members), each with its log index, oldest first. Empty at cluster
-    /// version 1, the oldest protocol, in which the bootstrap entry fixes the members.
+    /// The cluster's configurations (its lists of members), each with its log index, oldest first. Empty while the
+    /// configuration is static.
     configurations: Vec<(Index, Arc<Configuration>)>,
     /// The content of the log.
     log: RecoveredLog,
@@ -318,7 +318,7 @@ impl<F: Fs> NodeOpener<'_, F> {
         let tables = self.open_table_dir(&recovered.wal);
         let mut loaded = self.load_map(&recovered.log, &tables)?;
         recovered.files.load_leased_keys(&mut loaded.map);
-        self.complete_configurations(&mut recovered, &loaded.configuration)?;
+        Self::complete_configurations(&mut recovered, &loaded.configuration);
 
         // Steps 3 and 4: the check of a restored directory, and the replica.
         match self.update_lineage(&mut recovered, loaded.map.limits())? {
@@ -357,6 +357,7 @@ impl<F: Fs> NodeOpener<'_, F> {
         let (mut wal, log, configuration_entries) =
             raftmap_storage::open_checking(fs.clone(), dir, identity, wal_options, check)?;
 
+        migrate::migrate(fs, dir, &mut wal, &log, options.is_read_only())?;
         self.prepare_for_writing(&mut wal, &log)?;
         let configurations = decode_configurations(&configuration_entries)?;
         // A log is `fresh` if this open has created it.
@@ -392,10 +393,8 @@ impl<F: Fs> NodeOpener<'_, F> {
             wal.limit_segment_doubling(bytes);
         }
 
-        // Storage does not understand payloads. Tell it how many log indexes an entry takes, and which format of the
-        // directory an entry needs.
+        // Storage does not understand payloads. Tell it how many log indexes an entry takes.
         wal.allow_spans(entry::log_indexes_spanned);
-        wal.set_format_upgrade_callback(format::format_required_by_entry);
 
         // Keep compacted segments for reuse. A compaction frees at most the log's peak size, which is known only if the
         // log's bound does not grow with the map.
@@ -469,25 +468,16 @@ impl<F: Fs> NodeOpener<'_, F> {
         Ok(LoadedSnapshot { configuration, map: StateMachine::new(limits), has_built_table: false })
     }
 
-    /// Puts the snapshot's configuration before those of the log's entries, and upgrades the directory to the format
-    /// that the newest configuration needs.
+    /// Puts the snapshot's configuration before those of the log's entries.
     fn complete_configurations(
-        &self,
         recovered: &mut RecoveredDirectory<F>,
         snapshot_configuration: &Arc<Configuration>,
-    ) -> Result<(), StartError> {
+    ) {
         if let Some(snapshot) = recovered.log.snapshot
-            && snapshot_configuration.cluster_version.has_dynamic_membership()
+            && snapshot_configuration.has_disk_ids()
         {
             recovered.configurations.insert(0, (snapshot.position.index, Arc::clone(snapshot_configuration)));
         }
-
-        // The format number keeps releases that could misread the directory from opening it.
-        if let Some((_, newest)) = recovered.configurations.last() {
-            format::require_format_for(Some(&recovered.wal.guard()), newest)
-                .map_err(|error| self.io_error(io::Error::other(error)))?;
-        }
-        Ok(())
     }
 
     /// Updates the *lineage* of a restored directory, a state file that records whether its log has writes of its own.

@@ -7,7 +7,7 @@
 //! that they can rebuild the node:
 //!
 //! - They have answered a request for their list of members, so a quorum without this node has just confirmed a leader.
-//! - Their membership can change, which requires cluster version 2.
+//! - Their membership can change, so it is not static.
 //! - Their configuration lists this very data directory, identified by its
 //!   [disk id](crate::replica::membership::peers), at this node's address.
 //!
@@ -85,7 +85,7 @@ pub(crate) async fn members_to_rebuild_from<F: Fs>(
     // Ask the other members for their configuration.
     let others = other_member_addresses(fs, options).await;
     let answer = request_members(&others, identity).await;
-    let usable_answer = answer.filter(|(members, _)| members.cluster_version().has_dynamic_membership());
+    let usable_answer = answer.filter(|(members, _)| members.has_disk_ids());
     let Some((members, cluster_id)) = usable_answer else {
         let configured = others.iter().map(Address::as_str).collect::<Vec<_>>().join(",");
         let why = if others.is_empty() {

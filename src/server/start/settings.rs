@@ -88,7 +88,6 @@ pub(super) fn raft_config(
         id: NodeId(config.id),
         disk,
         start,
-        max_protocol: Version::NEWEST,
         addresses: options.members(),
         tick_ms: RAFT_TICK.as_millis() as u64,
         election_ticks: (duration_to_ticks(timing.election_min), duration_to_ticks(timing.election_max)),
@@ -117,7 +116,7 @@ pub(super) fn initial_hello<F: Fs>(
     limits: &Limits,
 ) -> Result<MemberHello, StartError> {
     Ok(MemberHello {
-        protocol_min: Version::V1,
+        protocol_min: Version::PROTOCOL,
         protocol_max: Version::PROTOCOL,
         features: 0,
         cluster: bootstrap.cluster,

@@ -4,8 +4,8 @@
 //!
 //! 1. The snapshot refers to tables. They are opened, and the map continues on them.
 //! 2. The snapshot file holds all pairs, and they are loaded into memory.
-//! 3. The snapshot file holds all pairs, but more than this node should keep in memory. A node with more memory, or a
-//!    release without tables, leaves such a file. The pairs are copied into a new table.
+//! 3. The snapshot file holds all pairs, but more than this node should keep in memory. A node with more memory
+//!    leaves such a file. The pairs are copied into a new table.
 //!
 //! Several maps may share the memory of one process. Each map therefore reports its estimated size before it loads
 //! anything, and learns in return what the other maps leave to it. That response is called `others` in the code.
@@ -28,7 +28,7 @@ use std::sync::Arc;
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
-use raftmap_storage::table::{TableDir, TableFormat};
+use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{ClusterId, SnapshotId};
 
 use crate::kv::{SnapshotDecoder, StateMachine};
@@ -43,10 +43,6 @@ use crate::server::io::snapshot::load::{self, SnapshotLoadError};
 use crate::server::io::snapshot::tables::{self, TableConverter};
 use crate::server::options::Repair;
 use crate::server::{NodeOptions, StartError};
-
-/// The bytes of memory that a map with tables needs for each byte of TTLs (the expiry times of its keys) that it keeps
-/// in memory: one for the TTLs themselves, and up to one more for its cache and its latest changes.
-const MEMORY_TO_TTL_RATIO: u64 = 2;
 
 /// The state that a node starts from, before it applies its log.
 pub(super) struct LoadedSnapshot {
@@ -106,10 +102,9 @@ impl<F: Fs> SnapshotLoader<'_, F> {
         let has_tables = SnapshotDecoder::needs_tables(&head);
         let footprint = SnapshotDecoder::estimate_footprint(&head, snapshot.length);
 
-        // Case 1: the pairs are in tables. Only TTLs that the snapshot file holds must fit into memory.
+        // Case 1: the pairs are in tables.
         if has_tables {
-            let others = self.report_usage_with_tables(footprint.ttl_bytes);
-            MemoryNeed::Ttls.check(footprint.ttl_bytes, self.memory_for_ttls(others))?;
+            self.report_usage_with_tables();
             let map = self.load_on_tables(&reader, index)?;
             return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
         }
@@ -118,29 +113,26 @@ impl<F: Fs> SnapshotLoader<'_, F> {
         // tables of the snapshot at `index`, and index 0 means "no tables", so this unlinks them all.
         let others = self.report_usage_in_memory(footprint.bytes);
         self.table_dir.recover(0)?;
-        let format = tables::table_format_at(configuration.cluster_version);
         let size = SnapshotSize {
             file_bytes: snapshot.length,
             loaded_bytes: footprint.bytes,
-            conversion_bytes: tables::bytes_needed_to_convert_snapshot(&head, snapshot.length, format),
+            conversion_bytes: tables::bytes_needed_to_convert_snapshot(&head, snapshot.length),
         };
 
         // Case 2: the pairs are loaded into memory.
-        if self.stays_in_memory(&configuration, size, others)? {
+        if self.stays_in_memory(size, others)? {
             let map = load::read_map_from_snapshot(&reader)?;
             return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
         }
 
-        // Case 3: the pairs move to a table. The first table format cannot hold TTLs, which then stay in memory.
-        let ttl_bytes = if format == TableFormat::First { footprint.ttl_bytes } else { 0 };
-        MemoryNeed::Ttls.check(ttl_bytes, self.memory_for_ttls(others))?;
-        self.report_usage_with_tables(ttl_bytes);
+        // Case 3: the pairs move to a table.
+        self.report_usage_with_tables();
         tracing::info!(
             bytes = snapshot.length,
             "the map is larger than this node's memory allows, and moves to a table on disk"
         );
 
-        let mut converter = TableConverter::new(self.table_dir, index, format);
+        let mut converter = TableConverter::new(self.table_dir, index);
         for chunk in reader.content() {
             converter.feed(&chunk?);
         }
@@ -177,12 +169,7 @@ impl<F: Fs> SnapshotLoader<'_, F> {
     /// 5. Otherwise: memory, with a warning.
     ///
     /// In lines 1, 2 and 5 the map has nowhere else to go, so the function fails if it does not fit into memory.
-    fn stays_in_memory(
-        &self,
-        configuration: &Configuration,
-        size: SnapshotSize,
-        others: UsageResponse,
-    ) -> Result<bool, SnapshotLoadError> {
+    fn stays_in_memory(&self, size: SnapshotSize, others: UsageResponse) -> Result<bool, SnapshotLoadError> {
         let free_memory = self.sizes.memory_bytes.saturating_sub(others.others_bytes);
 
         // A read-only map cannot write a table.
@@ -193,7 +180,7 @@ impl<F: Fs> SnapshotLoader<'_, F> {
 
         // A node that may not use tables is allowed to exceed its `memory` option, but not the memory of its process. A
         // map within half of the node's memory needs no check.
-        if !self.may_move_to_tables(configuration) {
+        if self.sizes.map_bytes == u64::MAX {
             if size.loaded_bytes > self.sizes.memory_bytes / 2 {
                 let process_memory = memory::usable_memory(None).unwrap_or(u64::MAX);
                 MemoryNeed::TablesNotAllowed.check(size.loaded_bytes, process_memory)?;
@@ -225,17 +212,6 @@ impl<F: Fs> SnapshotLoader<'_, F> {
         Ok(true)
     }
 
-    /// Returns whether the cluster and the node's settings allow tables. Unless the node is alone, they need
-    /// cluster version 4.
-    fn may_move_to_tables(&self, configuration: &Configuration) -> bool {
-        let members = configuration.members_and_leaving_voters().map(|(id, _)| id.0);
-        let is_alone = members.eq([self.options.config.id]);
-        let version_allows_tables = configuration.cluster_version.allows_tables() || is_alone;
-
-        let never_moves = self.sizes.map_bytes == u64::MAX;
-        version_allows_tables && !never_moves
-    }
-
     /// Tells the other maps of the process that this map keeps `bytes` in memory. Returns what they leave to this map.
     fn report_usage_in_memory(&self, bytes: u64) -> UsageResponse {
         let memory_bytes = self.sizes.memory_bytes;
@@ -249,17 +225,10 @@ impl<F: Fs> SnapshotLoader<'_, F> {
         })
     }
 
-    /// Tells the other maps of the process that this map has tables, and keeps only `ttl_bytes` of TTLs in memory.
-    /// Returns what they leave to this map.
-    fn report_usage_with_tables(&self, ttl_bytes: u64) -> UsageResponse {
+    /// Tells the other maps of the process that this map has tables. The running replica reports the map's size.
+    fn report_usage_with_tables(&self) {
         let memory_bytes = self.sizes.memory_bytes;
-        // The running replica reports the map's size. Until then only the TTLs count.
-        self.report_usage(MapUsage {
-            bytes: ttl_bytes,
-            has_tables: true,
-            memory_bytes,
-            ..MapUsage::default()
-        })
+        self.report_usage(MapUsage { has_tables: true, memory_bytes, ..MapUsage::default() });
     }
 
     fn report_usage(&self, usage: MapUsage) -> UsageResponse {
@@ -267,11 +236,5 @@ impl<F: Fs> SnapshotLoader<'_, F> {
             Some(registration) => registration.report(usage),
             None => UsageResponse::ALONE,
         }
-    }
-
-    /// Returns the bytes of memory that this map can count on for its TTLs. The other maps of the process can move
-    /// their pairs to tables, but must keep the memory for their own TTLs.
-    fn memory_for_ttls(&self, others: UsageResponse) -> u64 {
-        self.sizes.memory_bytes.saturating_sub(MEMORY_TO_TTL_RATIO * others.share.others_ttl_bytes)
     }
 }

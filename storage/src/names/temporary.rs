@@ -5,11 +5,12 @@
 //! alone justifies deleting the file.
 //!
 //! Releases up to 0.3.0 used `tmp-` and six letters or digits, a pattern that a user's `tmp-report` matches too. A file
-//! with such a *legacy* name is deleted only if its content proves that it is a leftover.
+//! with such a *legacy* name is deleted only before the migration, and if its content proves that it is a leftover.
 
 use std::path::Path;
 
 use crate::fs::{File, Fs, read_exact_at};
+use crate::node_file::NodeFile;
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::snapshot;
 use crate::types::DiskId;
@@ -36,10 +37,12 @@ pub(crate) fn is_temporary(name: &str) -> bool {
     temp_file_name(number) == name
 }
 
-/// Returns whether the file `name` is certainly a temporary file that was left in the data directory `dir`, whose id is
-/// `disk`.
-pub(crate) fn is_leftover_temp_file(fs: &impl Fs, dir: &Path, name: &str, disk: DiskId) -> bool {
-    is_temporary(name) || is_legacy_temp_file(fs, dir, name, disk) == Some(true)
+/// Returns whether the file `name` is certainly a temporary file that was left in the data directory `dir`. `node` is
+/// its file NODE.
+pub(crate) fn is_leftover_temp_file(fs: &impl Fs, dir: &Path, name: &str, node: &NodeFile) -> bool {
+    let may_have_legacy_names = node.earlier_format().is_some();
+    is_temporary(name)
+        || (may_have_legacy_names && is_legacy_temp_file(fs, dir, name, node.disk) == Some(true))
 }
 
 /// Returns `Some(true)` if the file is a leftover with a legacy name. Returns `None` if the name does not match, or if
@@ -91,7 +94,7 @@ mod tests {
         let dir = Path::new("/data");
         fs.create_dir_all(dir).unwrap();
         fs.put(&dir.join(name), content.to_vec());
-        is_leftover_temp_file(&fs, dir, name, DISK)
+        is_temporary(name) || is_legacy_temp_file(&fs, dir, name, DISK) == Some(true)
     }
 
     fn segment(disk: DiskId, frames: u8) -> Vec<u8> {

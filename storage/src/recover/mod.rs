@@ -54,7 +54,7 @@ use bytes::Bytes;
 use crate::error::{Damage, OpenError};
 use crate::fs::{DirectoryLockMode, File, Fs, LockError};
 use crate::lsn::Lsn;
-use crate::node_file::{self, DataDirFormat, DataDirIdentity};
+use crate::node_file::DataDirIdentity;
 use crate::options::WalOptions;
 use crate::segment::sealed::SealedSegment;
 use crate::snapshot::{self, SnapshotError};
@@ -112,9 +112,6 @@ pub fn open<F: Fs>(
 /// `keep`. The entries come in order and with their payloads, including those in sealed segments. raftmap uses this for
 /// its cluster configurations.
 ///
-/// Releases that predate such entries must not open the log. So before the first of them is written, the directory is
-/// upgraded to format version 2, which those releases refuse.
-///
 /// # Errors
 /// The errors of [`open`].
 pub fn open_keeping<F: Fs>(
@@ -164,7 +161,7 @@ pub fn open_checking<F: Fs>(
     let fresh = create::create_if_absent(&fs, dir, &names, identity, &options)?;
 
     // Take an inventory of the files.
-    let mut survey = if fresh { survey_data_dir(&fs, dir)? } else { survey::survey_files(&fs, dir, names)? };
+    let survey = if fresh { survey_data_dir(&fs, dir)? } else { survey::survey_files(&fs, dir, names)? };
     survey.check_identity(identity)?;
     survey.remove_temp_files(&fs)?;
 
@@ -184,18 +181,7 @@ pub fn open_checking<F: Fs>(
     let recovered = build_recovered(&fs, &survey, &repaired.walked, fresh, repaired.dropped_tail_bytes)?;
     let kept = std::mem::take(&mut repaired.walked.replay.kept);
 
-    // Catch up on an upgrade of the directory's format that an earlier run may have missed. Entries with several
-    // indexes (*spans*) and configurations each need a format that keeps older releases out. The survey must
-    // follow, because the writer restores a deleted NODE from it.
-    if repaired.walked.replay.has_spans {
-        node_file::raise_directory_format(&fs, dir, survey.node.disk, DataDirFormat::Spans)?;
-        survey.node = survey.node.with_format_at_least(DataDirFormat::Spans);
-    } else if !kept.is_empty() || !roster.is_empty() {
-        node_file::raise_directory_format(&fs, dir, survey.node.disk, DataDirFormat::Configurations)?;
-        survey.node = survey.node.with_format_at_least(DataDirFormat::Configurations);
-    }
-
-    let wal = resume_wal(fs, options, keep, &survey, repaired, lock)?;
+    let wal = resume_wal(fs, options, &survey, repaired, lock)?;
     Ok((wal, recovered, kept))
 }
 
@@ -350,7 +336,6 @@ fn build_recovered<F: Fs>(
 fn resume_wal<F: Fs>(
     fs: F,
     options: WalOptions,
-    keep: Option<u8>,
     survey: &DataDirSurvey,
     repaired: RepairedLog,
     lock: F::Lock,
@@ -397,7 +382,6 @@ fn resume_wal<F: Fs>(
         fs,
         dir: survey.dir.clone(),
         options,
-        configuration_tag: keep,
         node: survey.node,
         active,
         live,

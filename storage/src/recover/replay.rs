@@ -48,8 +48,6 @@ pub(crate) struct WalReplay {
     keep: Option<u8>,
     /// The collected entries above the snapshot, in order.
     pub(crate) kept: Vec<Entry>,
-    /// Whether any replayed entry spans several indexes.
-    pub(crate) has_spans: bool,
     /// The metadata of consecutive indexes, starting at `first`. Indexes before the first replayed segment are not
     /// included.
     metas: Vec<EntryMeta>,
@@ -214,7 +212,6 @@ impl WalReplay {
         offset: u64,
     ) -> Result<(), String> {
         self.state.append(position, extra_indexes)?;
-        self.has_spans |= extra_indexes > 0;
 
         // The payload's size is recorded at the entry's last index, and 0 at the earlier indexes.
         let term = position.term;

@@ -94,7 +94,7 @@ pub(super) fn survey_files<F: Fs>(
             segments.insert(id, survey_segment(fs, dir.join(name), id, &node)?);
         } else if let Some(position) = snapshot::parse_file_name(&name) {
             snapshots.push(position);
-        } else if temporary::is_leftover_temp_file(fs, dir, &name, node.disk) {
+        } else if temporary::is_leftover_temp_file(fs, dir, &name, &node) {
             temp_files.push(name);
         } else if !is_known_name(&name) {
             tracing::warn!(

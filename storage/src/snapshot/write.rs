@@ -8,8 +8,7 @@
 //! Both append to a temporary file, and *publish* it in the same steps:
 //!
 //! 1. Sync the file.
-//! 2. Check that the data directory has not been replaced. If the header holds a *roster* (the encoded cluster
-//!    configuration), also raise the directory's format version, which keeps older releases out.
+//! 2. Check that the data directory has not been replaced.
 //! 3. Rename the file, unless an intact snapshot of the same position exists. The log may refer to that one.
 //! 4. Sync the directory.
 
@@ -82,8 +81,7 @@ impl<F: Fs> SnapshotFileWriter<F> {
 
         let mut chunk = Vec::with_capacity(CHUNK_WITH_CRC_BYTES);
         chunk.resize(CHUNK_CRC_BYTES, 0);
-        let mut output = SnapshotTempFile::create(fs, dir, header.position)?;
-        output.has_roster = !roster.is_empty();
+        let output = SnapshotTempFile::create(fs, dir, header.position)?;
         let digest = Box::new(blake3::Hasher::new());
         let mut writer = Self { output, position: header.position, chunk, chunks: 0, content: 0, digest };
 
@@ -283,7 +281,6 @@ impl<F: Fs> SnapshotFileReceiver<F> {
             return Err(self.mismatch_error("another position or digest"));
         }
 
-        self.output.has_roster = !found.roster.is_empty();
         let path = self.output.path.clone();
         let published = self.output.publish(self.id)?;
         if published == self.id { Ok(found.header) } else { Err(SnapshotError::Exists { path }) }
@@ -307,9 +304,6 @@ struct SnapshotTempFile<F: Fs> {
     offset: u64,
     /// The number of bytes that have been synced. It lags `offset` by at most [`SYNC_INTERVAL_BYTES`], plus one write.
     synced: u64,
-    /// Whether the file has format version 2. If so, the format version in the directory's `NODE` file must be raised
-    /// before this file is published.
-    has_roster: bool,
     /// Whether a write or a sync has failed, so that the file's content is unknown.
     failed: bool,
 }
@@ -321,7 +315,7 @@ impl<F: Fs> SnapshotTempFile<F> {
         let temp =
             fs.temp(dir).map_err(|error| SnapshotError::io(CREATE_TEMP_OPERATION_TEXT, &path, error))?;
         let dir = dir.to_path_buf();
-        Ok(Self { fs, dir, guard: None, path, temp, offset: 0, synced: 0, has_roster: false, failed: false })
+        Ok(Self { fs, dir, guard: None, path, temp, offset: 0, synced: 0, failed: false })
     }
 
     /// Returns an error if an earlier write has failed.
@@ -360,9 +354,7 @@ impl<F: Fs> SnapshotTempFile<F> {
 
         // If the directory was replaced, its files must be neither overwritten nor adopted.
         if let Some(guard) = &self.guard {
-            let recognized =
-                if self.has_roster { guard.require_format_2() } else { guard.check_same_directory() };
-            recognized.map_err(SnapshotError::from_io_failure)?;
+            guard.check_same_directory().map_err(SnapshotError::from_io_failure)?;
         }
 
         // Two threads may publish a leader's snapshot and this node's own at the same position. The lock keeps one from

@@ -36,12 +36,10 @@ use super::cache::BlockCache;
 use super::capacity::{DiskShare, TableUsage};
 use super::merge::{MergedTableView, TombstonePolicy};
 use super::name::{TableName, tables_covering_index, without_merge_results};
-use super::parts::TableFormat;
 use super::read::Table;
 use super::removed::ScanSkipHints;
 use super::write::TableWriter;
 use crate::fs::{File, Fs, write_all_at};
-use crate::node_file::DataDirFormat;
 use crate::snapshot::{CREATE_TEMP_OPERATION_TEXT, OPEN_OPERATION_TEXT, READ_OPERATION_TEXT, SnapshotError};
 use crate::types::DiskId;
 use crate::wal::DirGuard;
@@ -90,8 +88,7 @@ impl<F: Fs> TableDir<F> {
     }
 
     /// Attaches the directory's lock. The directory is then changed only while it is still the one that `guard` has
-    /// locked. Its format version is also raised before a table is published, which keeps older releases from opening
-    /// it.
+    /// locked.
     #[must_use]
     pub fn guarded(self, guard: DirGuard<F>) -> Self {
         Self { guard: Some(guard), ..self }
@@ -398,21 +395,10 @@ impl<F: Fs> TableDir<F> {
         Ok(())
     }
 
-    /// Renames the synced file `temp` to `path`, and syncs the directory. `format` is the table format that the file
-    /// needs its readers to know.
-    pub(super) fn persist(
-        &self,
-        temp: F::Temp,
-        path: &Path,
-        format: TableFormat,
-    ) -> Result<F::File, SnapshotError> {
-        // Raise the directory's format first, so that no release that cannot read the file opens the directory.
-        let format = match format {
-            TableFormat::First => DataDirFormat::Fourth,
-            TableFormat::Second => DataDirFormat::Fifth,
-        };
+    /// Renames the synced file `temp` to `path`, and syncs the directory.
+    pub(super) fn persist(&self, temp: F::Temp, path: &Path) -> Result<F::File, SnapshotError> {
         if let Some(guard) = &self.guard {
-            guard.upgrade_directory_format(format)?;
+            guard.check_same_directory().map_err(SnapshotError::from_io_failure)?;
         }
 
         let renamed = self.fs.persist(temp, path);

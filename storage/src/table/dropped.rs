@@ -58,9 +58,7 @@ impl<F: Fs> TableDir<F> {
             .temp(&self.path)
             .map_err(|error| SnapshotError::io(CREATE_TEMP_OPERATION_TEXT, &path, error))?;
         temp.sync_data().map_err(|error| SnapshotError::io("create", &path, error))?;
-        // Publish the marker as a table is published. The first table format asks for the least upgrade of the
-        // directory.
-        self.persist(temp, &path, super::TableFormat::First)?;
+        self.persist(temp, &path)?;
         Ok(())
     }
 

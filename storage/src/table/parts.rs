@@ -82,9 +82,9 @@ impl TablePart {
 /// The versions of the table file format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TableFormat {
-    /// Holds only pairs and their tombstones. Release 0.4.0 reads this format.
-    #[default]
+    /// Holds only pairs and their tombstones.
     First = 1,
     /// Adds the key spaces for TTLs, compression, and hints that let scans skip removed records.
+    #[default]
     Second = 2,
 }

@@ -13,7 +13,7 @@
 use super::directory::TableDir;
 use super::merge::{MergedTableView, TombstonePolicy};
 use super::name::TableName;
-use super::parts::{TableFormat, TablePart};
+use super::parts::TablePart;
 use super::read::Table;
 use super::write::TableWriter;
 use super::{TableError, TableRecord};
@@ -115,9 +115,7 @@ impl<F: Fs> KeySorter<F> {
 
     /// Starts the temporary table for a run. It uses the second table format, because the first has no parts for TTLs.
     fn create_run(&self) -> Result<TableWriter<F>, SnapshotError> {
-        let mut writer = self.dir.create(self.name, 0)?;
-        writer.set_format(TableFormat::Second);
-        Ok(writer)
+        self.dir.create(self.name, 0)
     }
 
     /// Sorts the keys in memory, and moves them to `writer`.

@@ -142,7 +142,7 @@ impl<F: Fs> TableWriter<F> {
         let output = TableTempFile {
             temp,
             path,
-            format: TableFormat::First,
+            format: TableFormat::default(),
             block_bytes,
             plain: Vec::new(),
             saved_bytes: 0,
@@ -163,7 +163,7 @@ impl<F: Fs> TableWriter<F> {
         })
     }
 
-    /// Sets the file format, which is [`TableFormat::First`] by default. Call this before adding the first record.
+    /// Sets the file format, which is [`TableFormat::Second`] by default. Call this before adding the first record.
     pub fn set_format(&mut self, format: TableFormat) {
         self.output.format = format;
     }
@@ -211,8 +211,8 @@ impl<F: Fs> TableWriter<F> {
         self.write_footer()?;
         self.output.sync()?;
 
-        let TableTempFile { temp, path, disk_use, format, .. } = self.output;
-        let file = self.dir.persist(temp, &path, format)?;
+        let TableTempFile { temp, path, disk_use, .. } = self.output;
+        let file = self.dir.persist(temp, &path)?;
         let table = Table::open_in_dir(file, &path, &self.dir.cache, &self.dir.hints, Some(disk_use))?;
         self.dir.hold(&table);
         Ok(table)

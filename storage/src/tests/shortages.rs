@@ -142,20 +142,6 @@ fn a_purged_segment_that_cannot_be_kept_is_unlinked() {
 }
 
 #[test]
-fn a_format_upgrade_that_finds_no_free_descriptor_is_done_at_the_next_open() {
-    let format_version = |fs: &ModelFs| fs.peek(&Path::new(DIR).join("NODE")).unwrap()[8];
-    let (fs, mut log) = new_log();
-    fs.refuse("temp", Errno::MFILE);
-    // Entry 7 requires version 2.
-    log.entries(7, 1, 20);
-    log.sync_all();
-    assert_eq!(format_version(&fs.inner), 1);
-    let after = fs.inner.fork_after_process_kill();
-    assert_eq!(open_model(&after).unwrap().all(), entries(1..=7, 1, 20));
-    assert_eq!(format_version(&after), 2);
-}
-
-#[test]
 fn a_requested_rotation_without_a_free_descriptor_is_put_off() {
     let (fs, mut log) = new_log();
     log.entries(3, 1, 60);

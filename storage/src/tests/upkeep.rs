@@ -152,34 +152,8 @@ fn maintenance_and_guards_write_a_deleted_node_file_again_before_the_next_check(
     log.sync_all();
     assert_eq!(fs.peek(&node), before);
     fs.remove(&node).unwrap();
-    log.wal.guard().upgrade_directory_format(crate::DataDirFormat::Fourth).unwrap();
-    let raised = fs.peek(&node);
-    assert_ne!(raised, before);
-    fs.remove(&node).unwrap();
     log.wal.guard().check().unwrap();
-    assert_eq!(fs.peek(&node), raised);
-}
-
-#[test]
-fn a_deleted_node_file_is_written_again_with_the_format_that_recovery_raised() {
-    let fs = ModelFs::new(1);
-    let node = path_of("NODE");
-    let mut log = open_model(&fs).unwrap();
-    let first_format = fs.peek(&node).unwrap();
-    log.hard_state(1, None);
-    // Entry 7 begins with `KEEP`, and so counts as a configuration.
-    log.entries(10, 1, 60);
-    log.sync_all();
-    drop(log);
-    fs.put(&node, first_format.clone());
-
-    let mut log = open_model(&fs).unwrap();
-    log.wal.hold_files(&[]);
-    let raised = fs.peek(&node).unwrap();
-    assert_ne!(raised, first_format);
-    fs.remove(&node).unwrap();
-    log.wal.guard().check().unwrap();
-    assert_eq!(fs.peek(&node).unwrap(), raised);
+    assert_eq!(fs.peek(&node), before);
 }
 
 #[test]

@@ -87,18 +87,18 @@ pub use reclaim::{SpaceReclaimOutcome, SpaceReclaimStep};
 pub use stats::{Stats, WalCounters};
 pub(crate) use write::PostponedRepair;
 
+use crate::error::OpenError;
 use crate::error::StoreError;
 use crate::fs::Fs;
 use crate::held::HeldFiles;
 use crate::lsn::{Lsn, SegmentId};
-use crate::node_file::{DataDirFormat, NodeFile};
+use crate::node_file::{self, NodeFile};
 use crate::options::{ENTRY_PAYLOAD_BYTES_MAX, WalOptions};
 use crate::record::ChecksumSeed;
 use crate::segment::sealed::{EntryOffsetTable, SealedSegment};
 use crate::segment::{self, IoFailure, SEGMENT_HEADER_LEN, SegmentHeader};
-use crate::snapshot::SnapshotError;
 use crate::state::LogState;
-use crate::types::{Batch, ClusterId, DiskId, Entry, Index, Position};
+use crate::types::{Batch, ClusterId, DiskId, Index, Position};
 use growth::SegmentSizeDoubling;
 use queue::WalWriteQueue;
 use reclaim::SpaceReclaimState;
@@ -127,18 +127,10 @@ pub struct Wal<F: Fs> {
     growth: Option<SegmentSizeDoubling>,
     /// The progress of the step that [`Wal::begin_space_reclaim`] has requested, if any.
     reclaiming: Option<SpaceReclaimState>,
-    /// The first payload byte of the entries that hold a cluster configuration. Such an entry requires the directory
-    /// format [`DataDirFormat::Configurations`] or a later one.
-    configuration_tag: Option<u8>,
-    /// Returns the directory format that the payload of a configuration entry requires.
-    format_of_configuration: fn(&[u8]) -> DataDirFormat,
-    /// The newest directory format that an entry has required in the active segment. It is reset at each rotation, so
-    /// that a failed upgrade of the NODE file is tried again.
-    format: DataDirFormat,
     /// The id of the data directory.
     disk: DiskId,
-    /// The content of the directory's identity file, NODE, as recovery read it, with the format that recovery asked for.
-    node_at_open: NodeFile,
+    /// The content of the directory's identity file, NODE, as recovery read it or a migration wrote it.
+    node: NodeFile,
     /// The files that are kept readable, so that they can be written again if another program deletes them.
     held: HeldFiles,
     /// The state for writing deleted files again, or `None` until [`Wal::hold_files`] enables that.
@@ -312,17 +304,6 @@ impl<F: Fs> DirGuard<F> {
         replace().inspect(|()| self.hold_small_file(name, content.into()))
     }
 
-    /// Upgrades the directory to at least `format`, so that releases that do not know this format refuse to open it.
-    /// The log does the same by itself before an entry that needs it, see [`Wal::set_format_upgrade_callback`].
-    ///
-    /// # Errors
-    /// The disk has failed, or the directory was replaced.
-    pub fn upgrade_directory_format(&self, format: DataDirFormat) -> Result<(), SnapshotError> {
-        self.held
-            .raise_format(&self.fs, &self.dir, self.disk, format)
-            .map_err(|IoFailure { op, path, source, .. }| SnapshotError::Io { op, path, source })
-    }
-
     /// Durably assigns the directory to another cluster. The log must have neither an entry nor a snapshot.
     ///
     /// Returns `false` if disk space or another resource, such as file descriptors, is short at the moment. Nothing has
@@ -338,13 +319,6 @@ impl<F: Fs> DirGuard<F> {
             Err(failed) if failed.lacks_space() || maintenance::is_transient_shortage(&failed) => Ok(false),
             Err(failed) => Err(failed.source),
         }
-    }
-
-    /// Checks that the directory has not been replaced, and upgrades it to format version 2, which keeps out the
-    /// releases that cannot read cluster configurations. Call this before publishing a snapshot file that holds a
-    /// configuration.
-    pub(crate) fn require_format_2(&self) -> Result<(), IoFailure> {
-        self.held.raise_format(&self.fs, &self.dir, self.disk, DataDirFormat::Configurations)
     }
 }
 
@@ -378,7 +352,6 @@ pub(crate) struct RecoveredWalState<F: Fs> {
     pub(crate) fs: F,
     pub(crate) dir: PathBuf,
     pub(crate) options: WalOptions,
-    pub(crate) configuration_tag: Option<u8>,
     /// The content of the directory's identity file.
     pub(crate) node: NodeFile,
     pub(crate) active: ActiveSegment<F>,
@@ -400,11 +373,8 @@ impl<F: Fs> Wal<F> {
             options: from.options,
             growth: None,
             reclaiming: None,
-            configuration_tag: from.configuration_tag,
-            format_of_configuration: |_| DataDirFormat::First,
-            format: DataDirFormat::First,
             disk: from.node.disk,
-            node_at_open: from.node,
+            node: from.node,
             held: HeldFiles::default(),
             upkeep: None,
             latch: FailureLatch::default(),
@@ -437,57 +407,47 @@ impl<F: Fs> Wal<F> {
     /// durable. The caller must bound the queue's length.
     ///
     /// # Errors
-    /// [`StoreError::TooLarge`] and [`StoreError::OutOfOrder`] refuse the batch and change nothing. [`StoreError::Io`]
-    /// if the directory's format cannot be upgraded for an entry, and [`StoreError::Failed`] if the log has failed
-    /// earlier.
+    /// [`StoreError::TooLarge`] and [`StoreError::OutOfOrder`] refuse the batch and change nothing. [`StoreError::Failed`]
+    /// if the log has failed earlier.
     pub fn push(&mut self, number: u64, batch: Batch) -> Result<(), StoreError> {
         self.latch.check()?;
-
-        // Find the newest directory format that this batch or an earlier one in the active segment requires.
-        let format =
-            batch.entries.iter().map(|entry| self.format_of(entry)).fold(self.format, DataDirFormat::max);
-        self.queue.push(number, batch, self.options.payload_max)?;
-
-        // Upgrade the directory before the entries are written, so that an older release refuses to open it.
-        if format > self.format {
-            self.format = format;
-            self.held
-                .raise_format(&self.fs, &self.dir, self.disk, format)
-                .map_err(|IoFailure { op, path, source, .. }| self.latch.fail(op, &path, 0, source))?;
-        }
-
-        Ok(())
-    }
-
-    /// Returns the oldest directory format whose readers understand this entry.
-    fn format_of(&self, entry: &Entry) -> DataDirFormat {
-        let payload = &entry.payload;
-        if (self.queue.span_of)(payload) > 1 {
-            return DataDirFormat::Spans;
-        }
-
-        // A configuration entry may announce a later format than it needs itself, for the entries that follow it.
-        match self.configuration_tag {
-            Some(tag) if payload.first() == Some(&tag) => {
-                (self.format_of_configuration)(payload).max(DataDirFormat::Configurations)
-            }
-            Some(_) | None => DataDirFormat::First,
-        }
+        self.queue.push(number, batch, self.options.payload_max)
     }
 
     /// Allows entries that span several log indexes. `span_of` returns the number of indexes for a payload, from 1 to
-    /// [`SPAN_MAX`](crate::types::SPAN_MAX). The first such entry upgrades the directory to format version 3.
+    /// [`SPAN_MAX`](crate::types::SPAN_MAX).
     pub fn allow_spans(&mut self, span_of: fn(&[u8]) -> u64) {
         self.queue.span_of = span_of;
     }
 
-    /// Sets the function that returns the directory format which a configuration entry announces. A configuration entry
-    /// is one that [`open_keeping`](crate::open_keeping) would return.
+    /// Returns the earlier format version that the directory's files may have, or `None` if they need no migration.
+    #[doc(hidden)]
+    pub fn earlier_format(&self) -> Option<u32> {
+        self.node.earlier_format()
+    }
+
+    /// Keeps earlier releases out of the directory from now on. Its [earlier format](Self::earlier_format) stays known.
     ///
-    /// The log upgrades the directory to that format before it writes the entry. So no older release runs on a log that
-    /// is about to get entries which that release cannot read.
-    pub fn set_format_upgrade_callback(&mut self, announced_by: fn(&[u8]) -> DataDirFormat) {
-        self.format_of_configuration = announced_by;
+    /// # Errors
+    /// The disk is full, or has failed.
+    #[doc(hidden)]
+    pub fn begin_migration(&mut self) -> Result<(), OpenError> {
+        self.replace_node_file(self.node.migrating())
+    }
+
+    /// Records that all files have the present format. Call this before [`Self::hold_files`].
+    ///
+    /// # Errors
+    /// The disk is full, or has failed.
+    #[doc(hidden)]
+    pub fn finish_migration(&mut self) -> Result<(), OpenError> {
+        self.replace_node_file(NodeFile::new(self.node.disk, self.node.identity))
+    }
+
+    fn replace_node_file(&mut self, node: NodeFile) -> Result<(), OpenError> {
+        node_file::write_node_file(&self.fs, &self.dir, &node)?;
+        self.node = node;
+        Ok(())
     }
 
     /// Raises the payload limit to `payload_max` bytes, but not above 256 MiB. The limit is never lowered. New segments

@@ -61,8 +61,7 @@ impl<F: Fs> Wal<F> {
     #[doc(hidden)]
     pub fn hold_files(&mut self, sealed: &[Arc<SealedSegment>]) {
         self.upkeep = Some(Upkeep { snapshot: None, has_all_files: true });
-        // Hold the identity file NODE as recovery read it, but with any format upgrade since then.
-        self.held.hold_node_file(self.node_at_open.with_format_at_least(self.format));
+        self.held.hold_node_file(self.node);
         for segment in sealed.iter() {
             self.hold_segment(segment);
         }

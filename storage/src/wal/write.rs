@@ -432,11 +432,6 @@ impl<F: Fs> Wal<F> {
         };
         let full = std::mem::replace(&mut self.active, next);
 
-        // `format` is the newest version of the directory's format that an entry has required, and `push` upgrades the
-        // directory only above it. An upgrade may have been skipped for lack of space. Resetting `format` makes the
-        // next such entry try again.
-        self.format = crate::node_file::DataDirFormat::First;
-
         self.map_sealed_segment(full).map(Some)
     }
 

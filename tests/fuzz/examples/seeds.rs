@@ -183,8 +183,8 @@ fn messages() {
     let announcement = SnapshotAnnouncement { term: Term(3), snapshot, membership: membership.clone() };
     save("message", "announcement", &[&[1], &announcement.encode().unwrap()]);
     let hello = MemberHello {
-        protocol_min: Version::V1,
-        protocol_max: Version::V1,
+        protocol_min: Version(1),
+        protocol_max: Version(1),
         features: 0,
         cluster: ClusterId([1; 16]),
         node: NodeId(2),

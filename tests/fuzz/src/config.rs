@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::raft::Version;
-use raftmap::raft::membership::configuration::{ClusterUuid, Configuration};
+use raftmap::raft::membership::configuration::{ClusterUuid, Configuration, Member, Role};
 use raftmap::raft::membership::request::JoinerWantedRole;
 use raftmap::raft::{PersistedRaftState, Raft};
 use raftmap::replica::membership::{
@@ -170,7 +170,7 @@ fn item(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
 fn hellos(mut input: Input<'_>) {
     let ours = MemberHello {
         protocol_min: Version(input.below(4) as u32),
-        protocol_max: Version(Version::OLDEST_RUNNING.0 + input.below(4) as u32),
+        protocol_max: Version(Version::PROTOCOL.0 + input.below(4) as u32),
         features: input.number(),
         cluster: ClusterId([input.byte(); 16]),
         node: NodeId(input.number()),
@@ -203,8 +203,7 @@ fn hellos(mut input: Input<'_>) {
     assert_eq!(MemberHello::decode(&bytes).as_ref(), Ok(&theirs));
     let admission = admission(&ours, authenticated);
     let ours = admission.hello_for(authenticated);
-    let speak = theirs.protocol_min <= ours.protocol_max
-        && ours.protocol_min.max(Version::OLDEST_RUNNING) <= theirs.protocol_max;
+    let speak = theirs.protocol_min <= ours.protocol_max && ours.protocol_min <= theirs.protocol_max;
     // If both hellos carry the origin of their log, the origins must match. If neither does, the bootstrap entries must match,
     // unless one of the logs is empty.
     let same_log = match (ours.cluster_id_fingerprint(), theirs.cluster_id_fingerprint()) {
@@ -231,7 +230,7 @@ fn admission(hello: &MemberHello, peer: NodeId) -> Arc<PeerAdmission> {
         (
             Index(0),
             Arc::new(Configuration {
-                cluster_version: Version::V2,
+                members: [(peer, Member { disk: hello.disk, role: Role::Voter, address: None })].into(),
                 origin,
                 ..Configuration::from_bootstrap_voters(&[peer].into())
             }),

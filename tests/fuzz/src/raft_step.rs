@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use raftmap::raft::Version;
 use raftmap::raft::membership::configuration::{self, Configuration, Role};
 use raftmap::raft::message::{INDEX_MAX, TERM_JUMP_MAX, TERM_MAX};
 use raftmap::raft::{
@@ -56,7 +55,6 @@ pub(crate) fn config(input: &mut Input<'_>) -> RaftConfig {
         id: ME,
         disk: incarnation(ME).disk,
         start: raftmap::raft::NodeRunId { count: 1, mark: 0 },
-        max_protocol: Version::OLDEST_RUNNING,
         addresses: BTreeMap::new(),
         tick_ms: 10,
         election_ticks: (10, 20),
@@ -94,14 +92,12 @@ struct Member {
     bases: BTreeMap<Index, Arc<Configuration>>,
 }
 
-/// The configuration of three voters with which the log begins. A quarter of the seeds give a stored log, which a leader raises.
+/// The configuration of three voters with which the log begins. An eighth of the seeds give static voters.
 fn first_configuration(seed: u64) -> Configuration {
     let mut first = Configuration::from_bootstrap_voters(&(1..=3).map(NodeId).collect());
-    first.cluster_version = match seed % 8 {
-        1 => return first,
-        2 => Version::V4,
-        _ => Version::OLDEST_RUNNING,
-    };
+    if seed % 8 == 1 {
+        return first;
+    }
     for (id, member) in &mut first.members {
         let address = Some("a:1".parse().expect("it has a host and a port"));
         *member = configuration::Member { disk: incarnation(*id).disk, role: Role::Voter, address };

@@ -3,6 +3,7 @@
 mod checks;
 mod diverged;
 mod growth;
+mod migration;
 mod opens;
 mod private_maps;
 #[allow(dead_code, reason = "the suite `upgrades` uses the rest")]

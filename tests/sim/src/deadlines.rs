@@ -63,7 +63,7 @@ impl World {
 
         // A replica reads its clocks only when it needs the time.
         let is_fresh = uptime.as_millis() as u64 == node.machine_clocks(0, self.now).1.uptime_ms;
-        if !is_fresh || !process.replica.raft().configuration().cluster_version.has_deadlines() {
+        if !is_fresh {
             return;
         }
 

@@ -394,7 +394,7 @@ impl World {
             .healthy_nodes()
             .filter_map(|node| node.process.as_ref())
             .map(|process| process.replica.raft().configuration());
-        let newest = newest.max_by_key(|configuration| configuration.cluster_version).expect("somebody runs");
+        let newest = newest.max_by_key(|configuration| configuration.has_disk_ids()).expect("somebody runs");
         self.expect_check(self.checker.check_committed_entries_on_quorum(&self.nodes, newest));
         self.check_old_data_survived();
         if self.setup.ends_with_restore {

@@ -201,9 +201,7 @@ impl World {
         let configuration = self
             .checker
             .committed_configuration()
-            .filter(|configuration| {
-                configuration.cluster_version.has_dynamic_membership() && !configuration.is_joint()
-            })?
+            .filter(|configuration| configuration.has_disk_ids() && !configuration.is_joint())?
             .clone();
         let machines: Vec<usize> = self.existing_machines().collect();
         let votes = |at: &usize| {
@@ -252,7 +250,7 @@ impl World {
         };
         self.existing_machines().filter_map(|other| self.nodes[other].configuration.as_ref()).all(
             |configuration| {
-                configuration.cluster_version.has_dynamic_membership()
+                configuration.has_disk_ids()
                     && configuration.is_quorum(holds)
                     && with_joiners_promoted(configuration).is_quorum(holds)
             },
@@ -559,7 +557,7 @@ impl World {
                 others.iter().any(|node| incarnations::matches_incarnation(*incarnation, node.incarnation()))
             })
             && learners.iter().all(|node| configuration.contains_incarnation(node.incarnation()));
-        if all && !configuration.is_joint() && !configuration.cluster_version.is_outdated() {
+        if all && !configuration.is_joint() && configuration.has_disk_ids() {
             return Ok(());
         }
         let machines: Vec<Incarnation> = machines.iter().map(|node| node.incarnation()).collect();

@@ -1,11 +1,12 @@
-//! Worlds that begin on the logs of a stopped cluster of version 1 to 5, which a leader must *raise* to the running version.
+//! Worlds that begin on the logs of a stopped cluster of version 1 to 5. Each node migrates its directory, and at version 1
+//! a leader must *raise* the static configuration to one with disk ids.
 //!
 //! No code of an old release runs. `history` makes up what that release would have logged, and `directories` stores a part of
 //! it on each disk, with the product's storage code. The checks are told of these logs as if they had seen them being written,
 //! so all the usual ones apply. Besides:
 //!
 //! - No leader appends a command before the raise.
-//! - In the end every member is at the newest version, and has the old cluster id and every key that was committed.
+//! - In the end every member has the disk ids, the old cluster id and every key that was committed.
 //!
 //! The members start at different times, and a leader that has appended the raise often crashes or is cut off at once.
 
@@ -15,9 +16,9 @@ mod history;
 use std::time::Duration;
 
 use raftmap::cluster::ClusterUuid;
+use raftmap::raft::Raft;
 use raftmap::raft::entry::{EntryKind, entry_kind};
 use raftmap::raft::membership::request::AdminRequest;
-use raftmap::raft::{Raft, Version};
 use raftmap::storage::types::{Batch, Index, Term};
 
 use crate::net::LinkEnd;
@@ -34,7 +35,7 @@ const INTERRUPTION_DELAY_MAX: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, Debug)]
 pub struct OldLogs {
     /// The cluster version of the committed log.
-    pub version: Version,
+    pub version: u8,
     /// Whether the log's first command holds the cluster id, as it could at version 1.
     pub has_id_entry: bool,
     /// Whether the members that have all committed entries have replaced most of them by a snapshot.
@@ -51,7 +52,7 @@ pub struct OldLogs {
 pub enum Unfinished {
     Nothing,
     /// A raise to this version, which no other member has.
-    Raise(Version),
+    Raise(u8),
     /// A joint configuration that removes the last node.
     Removal,
     /// A joint configuration that gives the last node its vote.
@@ -74,19 +75,17 @@ impl Setup {
     /// Lets an ordinary world begin on old logs.
     pub(crate) fn on_old_logs(mut self) -> Self {
         let mut rng = SimRng::new(self.seed, "old logs");
-        let version = Version(rng.pick(&[1, 1, 1, 2, 3, 4, 5]));
+        let version = rng.pick(&[1, 1, 1, 2, 3, 4, 5]);
         let may_change_voters = self.faults.membership_changes && self.nodes > 1;
 
         let unfinished = match rng.below(4) {
-            0 => {
-                Unfinished::Raise(Version(rng.between(u64::from(version.0) + 1, Version::V6.0.into()) as u32))
-            }
-            1 | 2 if may_change_voters && version.has_dynamic_membership() => {
+            0 => Unfinished::Raise(rng.between(u64::from(version) + 1, 6) as u8),
+            1 | 2 if may_change_voters && version > 1 => {
                 rng.pick(&[Unfinished::Removal, Unfinished::Promotion])
             }
             _ => Unfinished::Nothing,
         };
-        let may_lose_voter = may_change_voters && self.nodes > 2 && version.has_static_membership();
+        let may_lose_voter = may_change_voters && self.nodes > 2 && version == 1;
         self.old_logs = Some(OldLogs {
             version,
             has_id_entry: rng.below(2) == 0,
@@ -98,7 +97,7 @@ impl Setup {
         // The old keys alone would exceed the smallest quotas.
         self.memory = None;
         // Without an administrator, version 1 takes no writes while a voter is missing.
-        self.faults.broken_minority &= version.has_dynamic_membership();
+        self.faults.broken_minority &= version > 1;
         self
     }
 }
@@ -120,16 +119,15 @@ impl World {
         }
     }
 
-    /// Checks that a batch has no new command below the running version. If the batch has a leader's raise, may schedule a fault.
+    /// Checks that a batch has no new command under a static configuration. If the batch has a leader's raise, may schedule a fault.
     pub(crate) fn check_batch_on_old_log(&mut self, node_index: usize, batch: &Batch) {
         let (Some(old), Some(process)) = (&mut self.old_cluster, &self.nodes[node_index].process) else {
             return;
         };
         let raft = process.replica.raft();
-        let is_outdated_at =
-            |index| raft.configuration_at(index).is_some_and(|it| it.cluster_version.is_outdated());
+        let is_static_at = |index| raft.configuration_at(index).is_some_and(|it| it.is_static());
 
-        if batch.snapshot.is_some_and(|mark| mark.reset && is_outdated_at(mark.snapshot.position.index)) {
+        if batch.snapshot.is_some_and(|mark| mark.reset && mark.snapshot.position.term <= LAST_OLD_TERM) {
             self.trace.sometimes("a snapshot of an old version reset a log");
         }
 
@@ -137,8 +135,8 @@ impl World {
         for entry in batch.entries.iter().filter(|entry| entry.position.term > LAST_OLD_TERM) {
             let index = entry.position.index;
             let is_command = matches!(entry_kind(&entry.payload), Ok(EntryKind::Command | EntryKind::Span));
-            assert!(!(is_command && is_outdated_at(index)), "entry {index} is a command before the raise");
-            has_raise |= is_outdated_at(index.prev()) && !is_outdated_at(index);
+            assert!(!(is_command && is_static_at(index)), "entry {index} is a command before the raise");
+            has_raise |= is_static_at(index.prev()) && !is_static_at(index);
         }
 
         let is_leader = process.replica.soft_state().leader == Some(self.nodes[node_index].id());
@@ -170,10 +168,10 @@ impl World {
     /// Counts the crash of the node with this Raft state, if no raise has committed yet.
     pub(crate) fn mark_crash_on_old_log(&mut self, raft: &Raft) {
         let committed = self.checker.committed_configuration();
-        if self.old_cluster.is_none() || !committed.is_some_and(|it| it.cluster_version.is_outdated()) {
+        if self.old_cluster.is_none() || !committed.is_some_and(|it| it.is_static()) {
             return;
         }
-        self.trace.sometimes(if raft.configuration().cluster_version.is_outdated() {
+        self.trace.sometimes(if raft.configuration().is_static() {
             "a node crashed before the raise"
         } else {
             "a node crashed during the raise"
@@ -183,14 +181,9 @@ impl World {
     /// Checks at the end that every healthy member has been raised, and has the old cluster id and keys.
     pub(crate) fn check_old_data_survived(&self) {
         let Some(old) = &self.old_cluster else { return };
-        // A quorum raises old data, but any later version needs all members.
-        let are_all_healthy = self.healthy_nodes().count() == self.nodes.len();
-        let version_min = if are_all_healthy { Version::NEWEST } else { Version::OLDEST_RUNNING };
-
         for node in self.healthy_nodes() {
             let (id, replica) = (node.id(), &node.process.as_ref().expect("healthy nodes run").replica);
-            let version = replica.raft().configuration().cluster_version;
-            assert!(version >= version_min, "node {id} ends at {version:?}, below {version_min:?}");
+            assert!(replica.raft().configuration().has_disk_ids(), "node {id} ends with static voters");
 
             let cluster_id = replica.membership().cluster_id();
             assert!(cluster_id.is_some(), "node {id} ends without a cluster id");

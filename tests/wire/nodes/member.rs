@@ -131,7 +131,7 @@ fn an_incompatible_hello_is_refused_with_a_reason() {
     run_under_attack(&[2, 3], async |arena| {
         let Handshake { hello: sound, extension } = valid_handshake(arena);
         let with = |hello| Handshake { hello, extension: extension.clone() }.encode().unwrap();
-        let too_old = MemberHello { protocol_min: Version::V1, protocol_max: Version::V5, ..sound.clone() };
+        let too_old = MemberHello { protocol_min: Version(1), protocol_max: Version(5), ..sound.clone() };
         let too_new =
             MemberHello { protocol_min: Version(8), protocol_max: Version(u32::MAX), ..sound.clone() };
         let another_id = "000102030405060708090a0b0c0d0e0f".parse().unwrap();

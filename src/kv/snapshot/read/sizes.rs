@@ -41,7 +41,7 @@ const HEAD_SEARCH_BYTES: usize = 256;
 pub(crate) struct FootprintEstimate {
     /// The bytes needed with all pairs in memory.
     pub(crate) bytes: u64,
-    /// The bytes needed with the pairs in tables, which leaves only the TTLs in memory.
+    /// The part of `bytes` that is due to the TTLs.
     pub(crate) ttl_bytes: u64,
 }
 
@@ -54,7 +54,7 @@ impl SnapshotDecoder {
     /// length of the whole content in bytes.
     pub(crate) fn estimate_footprint(start: &[u8], length: u64) -> FootprintEstimate {
         // Decode only the head. An error is ignored, because loading the snapshot will report it.
-        let mut decoder = Self::without_keeping_pairs();
+        let mut decoder = Self::without_keeping_ttls();
         let _found_again_by_the_load = decoder.feed(&start[..start.len().min(HEAD_SEARCH_BYTES)]);
 
         // Damaged counts could be huge. Cap them at the number of records that fit into the content, given that no
@@ -78,7 +78,7 @@ impl SnapshotDecoder {
     ///
     /// Returns `None` if those bytes are invalid or too few, or if the pairs are in the content.
     pub(crate) fn live_bytes_of(start: &[u8]) -> Option<u64> {
-        let mut decoder = Self::without_keeping_pairs();
+        let mut decoder = Self::without_keeping_ttls();
         decoder.feed(start).ok()?;
 
         // `data_bytes` is `None` if the pairs are in the content, or if `start` ends before their size is stated.
@@ -96,7 +96,7 @@ impl SnapshotDecoder {
 
     /// Returns the record bytes of the TTLs. This is 0 unless the TTLs are in tables.
     pub(super) fn ttl_record_bytes(&self) -> u64 {
-        if self.omits_ttls { ttl_table_bytes(self.head.ttls, self.ttls.key_bytes) } else { 0 }
+        if self.passes_ttls { ttl_table_bytes(self.head.ttls, self.ttls.key_bytes) } else { 0 }
     }
 
     /// Describes a snapshot whose pairs are in tables. Fails unless its whole content has been decoded.
@@ -112,8 +112,7 @@ impl SnapshotDecoder {
         // Tables hold each TTL twice, once by key and once by expiry time. Both records consist of the key and the
         // time, so both collections have the same totals.
         let time_bytes = ttls.saturating_mul(EXPIRY_TIME_BYTES as u64);
-        let ttl_totals =
-            if self.omits_ttls { (ttls, self.ttls.key_bytes.saturating_add(time_bytes)) } else { (0, 0) };
+        let ttl_totals = (ttls, self.ttls.key_bytes.saturating_add(time_bytes));
 
         Ok((applied, limits, [pair_totals, ttl_totals, ttl_totals]))
     }

@@ -1,7 +1,8 @@
 //! The binary encoding of a cluster [`Configuration`], as log entries and snapshots store it.
 //!
 //! The encoding is canonical: equal configurations have equal bytes, and the decoder accepts only what the encoder
-//! writes. Both directions also validate the configuration, so an invalid configuration can neither enter a log nor be
+//! writes, apart from a lower [cluster version](CLUSTER_VERSION). Both directions also validate the configuration, so an
+//! invalid configuration can neither enter a log nor be
 //! read from one.
 //!
 //! The fields appear in the order below, with nothing after them. Integers are little-endian, and every list is sorted
@@ -28,7 +29,7 @@ use raftmap_storage::types::{DiskId, Index, NodeId};
 
 use super::{Address, BAN_LIST_MAX, Configuration, MEMBERS_MAX, Member, Role, WILDCARD_DISK_ID};
 use crate::raft::entry::CONFIGURATION;
-use crate::raft::{Leadership, Leaderships, SNAPSHOT_LEADERSHIPS_MAX, Version};
+use crate::raft::{Leadership, Leaderships, SNAPSHOT_LEADERSHIPS_MAX};
 
 /// The format version of a configuration without a quota.
 const FORMAT_VERSION_WITHOUT_QUOTA: u8 = 1;
@@ -36,6 +37,9 @@ const FORMAT_VERSION_WITHOUT_QUOTA: u8 = 1;
 const FORMAT_VERSION_WITH_QUOTA: u8 = 2;
 /// The newest format version, which adds leaderships. It is written only if there are any.
 const CONFIGURATION_FORMAT_VERSION: u8 = 3;
+/// The number that every configuration is written with. A release refuses a higher one, because the entries after that
+/// configuration may be beyond it. A lower one means the same as this one, since entries never change their meaning.
+pub const CLUSTER_VERSION: u16 = 8;
 /// An upper bound on the size of an encoded configuration, in bytes.
 pub const CONFIGURATION_BYTES_MAX: usize = 32 * 1024;
 
@@ -52,6 +56,11 @@ pub enum ConfigurationError {
         "the cluster configuration has format {0}, and this node reads format {CONFIGURATION_FORMAT_VERSION}: upgrade this node"
     )]
     Version(u8),
+    /// The configuration has a cluster version of a later release.
+    #[error(
+        "the data has cluster version {0}, and this node reads up to {CLUSTER_VERSION}: upgrade this node"
+    )]
+    ClusterVersion(u16),
     /// The configuration is invalid in every version. Holds the rule that it breaks.
     #[error("the encoded cluster configuration is malformed: {0}")]
     Malformed(&'static str),
@@ -74,7 +83,7 @@ impl Configuration {
         };
         let mut bytes = BytesMut::new();
         bytes.put_slice(&[CONFIGURATION, format_version]);
-        bytes.put_u16_le(self.cluster_version.to_u16());
+        bytes.put_u16_le(CLUSTER_VERSION);
         bytes.put_u32_le(self.era);
         bytes.put_slice(&self.origin);
 
@@ -143,7 +152,11 @@ impl Configuration {
             return Err(ConfigurationError::Version(version));
         }
 
-        let cluster_version = Version(u16::from_le_bytes(input.array()?).into());
+        let cluster_version = u16::from_le_bytes(input.array()?);
+        if cluster_version > CLUSTER_VERSION {
+            return Err(ConfigurationError::ClusterVersion(cluster_version));
+        }
+
         let era = u32::from_le_bytes(input.array()?);
         let origin = input.array()?;
         let members =
@@ -163,8 +176,7 @@ impl Configuration {
             return Err(Malformed("bytes after its end"));
         }
 
-        let configuration =
-            Self { cluster_version, era, origin, members, outgoing, closed, revoked, quota, leaderships };
+        let configuration = Self { era, origin, members, outgoing, closed, revoked, quota, leaderships };
         configuration.check()?;
         Ok(configuration)
     }
@@ -179,7 +191,6 @@ impl Configuration {
 
         // Each rule is a condition that must hold, and the message for when it does not.
         let rules = [
-            (self.cluster_version.has_dynamic_membership(), "cluster version 1 has only a bootstrap entry"),
             (nodes().count() <= MEMBERS_MAX, "more nodes than can be members"),
             (
                 self.closed.len() <= BAN_LIST_MAX && self.revoked.len() <= BAN_LIST_MAX,
@@ -324,7 +335,6 @@ mod tests {
     /// One voter, and nothing else.
     fn one_voter_configuration() -> Configuration {
         Configuration {
-            cluster_version: Version::V2,
             era: 0,
             origin: [7; 32],
             members: [(NodeId(1), member(0xd1, Role::Voter, "a:1"))].into(),
@@ -339,8 +349,7 @@ mod tests {
     /// A configuration with every field in use.
     fn full_configuration() -> Configuration {
         let joining = |id| Role::Joining { replacing: Some(NodeId(id)) };
-        let mut configuration =
-            Configuration { cluster_version: Version(3), era: 1, ..one_voter_configuration() };
+        let mut configuration = Configuration { era: 1, ..one_voter_configuration() };
         configuration.members.insert(NodeId(2), member(0xd2, Role::Learner, "b:2"));
         configuration.members.insert(NodeId(0x0303), member(0xd3, joining(1), "c:3"));
         configuration.outgoing = configuration.incoming_voters();
@@ -362,12 +371,12 @@ mod tests {
             assert_eq!(Configuration::decode(&bytes).as_ref(), Ok(configuration));
         };
         let one_voter: &[&[u8]] = &[&id(1), &[1], &id(0), &[0xd1; 16], &[3], b"a:1"];
-        let begins: &[&[u8]] = &[&[3, 1, 2, 0, 0, 0, 0, 0], &[7; 32], &[1, 0]];
+        let begins: &[&[u8]] = &[&[3, 1, 8, 0, 0, 0, 0, 0], &[7; 32], &[1, 0]];
         check(&one_voter_configuration(), &[begins, one_voter, &[&[0, 0], &[0, 0], &[0, 0]]].concat());
-        let begins: &[&[u8]] = &[&[3, 2, 2, 0, 0, 0, 0, 0], &[7; 32], &[1, 0]];
+        let begins: &[&[u8]] = &[&[3, 2, 8, 0, 0, 0, 0, 0], &[7; 32], &[1, 0]];
         let with_quota = Configuration { quota: Some(0x0908), ..one_voter_configuration() };
         check(&with_quota, &[begins, one_voter, &[&[0, 0], &[0, 0], &[0, 0], &id(0x0908)]].concat());
-        let begins: &[&[u8]] = &[&[3, 1, 3, 0, 1, 0, 0, 0], &[7; 32], &[3, 0]];
+        let begins: &[&[u8]] = &[&[3, 1, 8, 0, 1, 0, 0, 0], &[7; 32], &[3, 0]];
         let learner: &[&[u8]] = &[&id(2), &[2], &id(0), &[0xd2; 16], &[3], b"b:2"];
         let joining: &[&[u8]] = &[&id(0x0303), &[3], &id(1), &[0xd3; 16], &[3], b"c:3"];
         let outgoing: &[&[u8]] = &[&[2, 0], &id(1), &id(4), &[0xd4; 16], &[3], b"d:4"];
@@ -409,10 +418,6 @@ mod tests {
             change(&mut configuration);
             assert_eq!(configuration.encode(), Err(Malformed(expected)));
         };
-        check(
-            |configuration| configuration.cluster_version = Version::V1,
-            "cluster version 1 has only a bootstrap entry",
-        );
         check(
             |configuration| {
                 configuration.members.remove(&NodeId(1));
@@ -458,19 +463,23 @@ mod tests {
             },
             "more nodes than can be members",
         );
-        let mut cluster_version = one_voter_configuration().encode().unwrap().to_vec();
-        cluster_version[2] = 1;
-        assert_eq!(
-            Configuration::decode(&cluster_version),
-            Err(Malformed("cluster version 1 has only a bootstrap entry"))
-        );
-        cluster_version[1] = 4;
-        assert_eq!(Configuration::decode(&cluster_version), Err(ConfigurationError::Version(4)));
+    }
+
+    #[test]
+    fn an_earlier_cluster_version_means_the_present_one_and_a_later_one_is_refused() {
+        let with_byte = |at: usize, byte: u8| {
+            let mut bytes = one_voter_configuration().encode().unwrap().to_vec();
+            bytes[at] = byte;
+            Configuration::decode(&bytes)
+        };
+        assert!((2..=8).all(|version| with_byte(2, version) == Ok(one_voter_configuration())));
+        assert_eq!(with_byte(2, 9), Err(ConfigurationError::ClusterVersion(9)));
+        assert_eq!(with_byte(1, 4), Err(ConfigurationError::Version(4)));
     }
 
     #[test]
     fn leaderships_follow_the_quota_in_format_3() {
-        let plain = Configuration { cluster_version: Version::V6, ..one_voter_configuration() };
+        let plain = one_voter_configuration();
         let leaderships = Some(Leadership { first: Index(4), id: 0x0607 }.into());
         let list = [1, 0, 4, 0, 0, 0, 0, 0, 0, 0, 7, 6, 0, 0, 0, 0, 0, 0];
 

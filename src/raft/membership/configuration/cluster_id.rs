@@ -87,9 +87,9 @@ impl FromStr for ClusterUuid {
 }
 
 impl Configuration {
-    /// Returns the cluster id, or `None` at cluster version 1, where a separate log entry holds the id.
+    /// Returns the cluster id, or `None` for a static configuration, beside which a log entry may hold the id.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
-        if self.cluster_version.has_static_membership() {
+        if self.is_static() {
             return None;
         }
         Some(ClusterUuid::from_origin(&self.origin))
@@ -132,10 +132,10 @@ mod tests {
     fn an_origin_holds_the_cluster_id_and_the_parent_cluster_id() {
         let id = ClusterUuid([1; 16]);
         let parent = ClusterUuid([2; 16]);
-        let first = Configuration::from_bootstrap_voters(&[].into());
+        let mut first = Configuration::from_bootstrap_voters(&[raftmap_storage::types::NodeId(1)].into());
+        first.members.values_mut().for_each(|member| member.disk.0 = [1; 16]);
         let read = |era, origin| {
-            let configuration =
-                Configuration { cluster_version: crate::raft::Version::V2, era, origin, ..first.clone() };
+            let configuration = Configuration { era, origin, ..first.clone() };
             (
                 configuration.cluster_id(),
                 configuration.restored_from_cluster_id(),

@@ -28,10 +28,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::entry::VOTERS_MAX;
 use crate::raft::quorum;
-use crate::raft::{Leadership, Leaderships, Version};
+use crate::raft::{Leadership, Leaderships};
 
 pub use self::address::{Address, AddressError};
-pub use self::bytes::{CONFIGURATION_BYTES_MAX, ConfigurationError};
+pub use self::bytes::{CLUSTER_VERSION, CONFIGURATION_BYTES_MAX, ConfigurationError};
 pub use self::cluster_id::{ClusterUuid, ClusterUuidError};
 
 /// The maximum number of nodes in a configuration, including the outgoing voters.
@@ -39,7 +39,7 @@ pub const MEMBERS_MAX: usize = VOTERS_MAX;
 /// The maximum number of removed node ids, and of revoked keys, that a configuration records.
 pub const BAN_LIST_MAX: usize = 256;
 
-/// A wildcard that matches any disk id. It occurs only in configurations of [`Version::V1`], which record no disk ids.
+/// A wildcard that matches any disk id. It occurs only in a [static](Configuration::is_static) configuration.
 pub const WILDCARD_DISK_ID: DiskId = DiskId([0; 16]);
 /// The disk id of a member that was lost before its real id was recorded. No data directory has this id.
 pub const LOST_MEMBER_PLACEHOLDER_DISK_ID: DiskId = DiskId([0xFF; 16]);
@@ -56,8 +56,6 @@ pub struct Incarnation {
 /// The cluster configuration: the membership, and the settings that all members must agree on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
-    /// The protocol version that every member must support. Never decreases.
-    pub cluster_version: Version,
     /// The restore epoch: how many times the cluster was restored from a copy.
     #[doc(alias("epoch"))]
     pub era: u32,
@@ -74,8 +72,8 @@ pub struct Configuration {
     pub revoked: BTreeSet<[u8; 32]>,
     /// The quota of the map in bytes, if an operator has set one.
     pub quota: Option<u64>,
-    /// The leaderships that are stored with the configuration. A snapshot has the latest ones, and the entry that raises
-    /// the cluster version to 6 has its own leader's. A configuration that is in effect has none.
+    /// The leaderships that are stored with the configuration. A snapshot has the latest ones, and the entry that follows
+    /// a static configuration has its own leader's. A configuration that is in effect has none.
     pub leaderships: Option<Leaderships>,
 }
 
@@ -86,7 +84,7 @@ pub struct Member {
     pub disk: DiskId,
     /// Whether the member votes, or will vote once it has caught up.
     pub role: Role,
-    /// The member's address. `None` only in configurations of [`Version::V1`].
+    /// The member's address. `None` only in a [static](Configuration::is_static) configuration.
     pub address: Option<Address>,
 }
 
@@ -121,7 +119,6 @@ impl Configuration {
     pub fn from_bootstrap_voters(voters: &BTreeSet<NodeId>) -> Self {
         let member = Member { disk: WILDCARD_DISK_ID, role: Role::Voter, address: None };
         Self {
-            cluster_version: Version::V1,
             era: 0,
             origin: [0; 32],
             members: voters.iter().map(|id| (*id, member.clone())).collect(),
@@ -133,7 +130,20 @@ impl Configuration {
         }
     }
 
-    /// Returns the ids of the incoming voters, in the form that snapshots of [`Version::V1`] store.
+    /// Returns whether this configuration only lists the voters of a bootstrap entry, by their node ids. A leader
+    /// [replaces it](super::static_voters) before it takes a write. The configuration of an empty log is static too.
+    #[inline]
+    pub fn is_static(&self) -> bool {
+        !self.has_disk_ids()
+    }
+
+    /// Returns whether the members are named with their data directories, so that one can be replaced or rebuilt.
+    #[inline]
+    pub fn has_disk_ids(&self) -> bool {
+        self.members.values().next().is_some_and(|member| member.disk != WILDCARD_DISK_ID)
+    }
+
+    /// Returns the ids of the incoming voters, which are all that a snapshot stores of a static configuration.
     pub fn membership(&self) -> StaticMembership {
         StaticMembership { voters: self.voter_ids() }
     }
@@ -252,14 +262,10 @@ impl Configuration {
         self.check_voters_change_jointly(before)
     }
 
-    /// Checks that this configuration belongs to the same cluster as `before`, and does not lower the cluster version.
+    /// Checks that this configuration belongs to the same cluster as `before`.
     fn check_may_follow(&self, before: &Self) -> Result<(), &'static str> {
-        if self.cluster_version < before.cluster_version {
-            return Err("the cluster version cannot decrease");
-        }
-
-        // A version 1 configuration has no origin yet, so its successor may set any.
-        let changes_origin = before.cluster_version.has_dynamic_membership() && self.origin != before.origin;
+        // A static configuration has no origin yet, so its successor may set any.
+        let changes_origin = before.has_disk_ids() && self.origin != before.origin;
         if self.era != before.era || changes_origin {
             return Err("another cluster's configuration");
         }
@@ -292,8 +298,8 @@ impl Configuration {
             return if self.is_joint() { Err("joint, but no voter changes") } else { Ok(()) };
         }
 
-        if self.cluster_version != before.cluster_version {
-            return Err("version and voters cannot change together");
+        if before.is_static() {
+            return Err("the voters need their disk ids before they can change");
         }
         if self.outgoing != before.incoming_voters() {
             return Err("voters change only by joint consensus");

@@ -1,5 +1,4 @@
 use super::*;
-use crate::raft::Version;
 
 fn disk(number: u8) -> DiskId {
     DiskId([number; 16])
@@ -15,7 +14,6 @@ fn configuration(voters: &[u8], outgoing: &[u8], learners: &[u8]) -> Configurati
     let voters = voters.iter().map(|voter| member(*voter, Role::Voter));
     let learners = learners.iter().map(|learner| member(*learner, Role::Learner));
     Configuration {
-        cluster_version: Version::V2,
         era: 0,
         origin: [7; 32],
         members: voters.chain(learners).collect(),
@@ -129,11 +127,11 @@ fn a_member_must_be_removed_before_its_disk_id_changes() {
 }
 
 #[test]
-fn the_origin_is_set_once_and_the_cluster_version_never_decreases() {
+fn the_origin_is_set_once_with_the_disk_ids() {
     let first = Configuration::from_bootstrap_voters(&[NodeId(1), NodeId(2)].into());
     let named = configuration(&[1, 2], &[], &[]);
     assert_eq!(named.check_valid_successor_of(&first), Ok(()));
-    assert_eq!(first.check_valid_successor_of(&named), Err("the cluster version cannot decrease"));
+    assert_eq!(first.check_valid_successor_of(&named), Err("another cluster's configuration"));
     let other = Configuration { origin: [8; 32], ..named.clone() };
     assert_eq!(other.check_valid_successor_of(&first), Ok(()));
     assert_eq!(other.check_valid_successor_of(&named), Err("another cluster's configuration"));
@@ -143,7 +141,10 @@ fn the_origin_is_set_once_and_the_cluster_version_never_decreases() {
         outgoing: configuration(&[], &[1, 2], &[]).outgoing,
         ..configuration(&[1], &[], &[])
     };
-    assert_eq!(more.check_valid_successor_of(&first), Err("version and voters cannot change together"));
+    assert_eq!(
+        more.check_valid_successor_of(&first),
+        Err("the voters need their disk ids before they can change")
+    );
 }
 
 #[test]

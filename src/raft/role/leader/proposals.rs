@@ -42,9 +42,9 @@ impl Leader {
             }
         }
 
-        // The raise need not have committed: a log that loses the raise loses all later entries too.
-        if core.configuration().cluster_version.is_outdated() {
-            return Err(ProposeError::Outdated);
+        // The disk ids need not have committed: a log that loses their entry loses all later entries too.
+        if core.configuration().is_static() {
+            return Err(ProposeError::StaticVoters);
         }
 
         // The successor must hold the whole log, so the log must not grow during a transfer.
@@ -84,7 +84,7 @@ impl Leader {
     /// Returns the payload size of the largest span that can be proposed now, or 0 if spans are refused. See
     /// [`Raft::free_span_bytes`](crate::raft::Raft::free_span_bytes).
     pub(in crate::raft) fn free_span_bytes(&self, core: &RaftCore) -> u64 {
-        if self.is_transferring_leadership() || core.configuration().cluster_version.is_outdated() {
+        if self.is_transferring_leadership() || core.configuration().is_static() {
             return 0;
         }
 

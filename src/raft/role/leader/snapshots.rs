@@ -17,10 +17,10 @@ use crate::raft::role::progress::FollowerProgress;
 impl Leader {
     /// Requests a snapshot for a member that reports an empty log.
     pub(super) fn seed_empty_member(&mut self, core: &mut RaftCore, incarnation: Incarnation) {
-        // At cluster version 1, the log names members by node id alone. An empty node with a member's id may have lost
+        // A static configuration names members by node id alone. An empty node with a member's id may have lost
         // that member's votes, and must not take its place.
         let (configured_at, configuration) = core.configurations.newest();
-        if configuration.cluster_version.has_static_membership() {
+        if configuration.is_static() {
             return;
         }
 

@@ -10,7 +10,6 @@ use raftmap_storage::types::{
 };
 
 use super::disk::{Disk, Queue, at_each_index, frames};
-use crate::raft::Version;
 use crate::raft::log::EntryBatchLimits;
 use crate::raft::membership::configuration::{Address, Configuration, Role, WILDCARD_DISK_ID};
 use crate::raft::message::AppendOutcome;
@@ -82,7 +81,6 @@ pub(in crate::raft::tests) fn config(id: NodeId) -> RaftConfig {
         id,
         disk: disk_id(id, 1),
         start: NodeRunId::default(),
-        max_protocol: Version::OLDEST_RUNNING,
         addresses: (1..=9).map(|id| (NodeId(id), address(NodeId(id)))).collect(),
         tick_ms: 10,
         election_ticks: (10, 20),
@@ -113,19 +111,26 @@ pub(in crate::raft::tests) fn disk_id(id: NodeId, count: u8) -> DiskId {
     DiskId(bytes)
 }
 
-/// The configuration of these voters, each on its first disk, as a log of `cluster_version` has it.
+/// How the first configuration of a log names its voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::raft::tests) enum Voters {
+    Static,
+    WithDiskIds,
+}
+
+/// The configuration of these voters, each on its first disk.
 pub(in crate::raft::tests) fn configuration_of_voters(
-    cluster_version: Version,
+    naming: Voters,
     voters: &BTreeSet<NodeId>,
 ) -> Configuration {
     let without_disks = Configuration::from_bootstrap_voters(voters);
-    if cluster_version.has_static_membership() {
+    if naming == Voters::Static {
         return without_disks;
     }
 
     let voter = |&id: &NodeId| (id, member(Incarnation { id, disk: disk_id(id, 1) }, Role::Voter));
     let members = voters.iter().map(voter).collect();
-    Configuration { cluster_version, origin: [7; 32], members, ..without_disks }
+    Configuration { origin: [7; 32], members, ..without_disks }
 }
 
 /// Lets a core that has just started take part at once, without the greetings of its peers.
@@ -148,17 +153,17 @@ fn bootstrapped_disk(voters: &BTreeSet<NodeId>) -> Disk {
 impl Cluster {
     /// Voters whose log takes writes.
     pub(in crate::raft::tests) fn new(size: u64, config: impl Fn(NodeId) -> RaftConfig) -> Self {
-        Self::stored(Version::OLDEST_RUNNING, size, config)
+        Self::stored(Voters::WithDiskIds, size, config)
     }
 
-    /// Voters that start on a stored log of `cluster_version`.
+    /// Voters that start on a stored log.
     pub(in crate::raft::tests) fn stored(
-        cluster_version: Version,
+        naming: Voters,
         size: u64,
         config: impl Fn(NodeId) -> RaftConfig,
     ) -> Self {
         let voters: BTreeSet<NodeId> = (1..=size).map(NodeId).collect();
-        let initial = Arc::new(configuration_of_voters(cluster_version, &voters));
+        let initial = Arc::new(configuration_of_voters(naming, &voters));
         let mut cluster =
             Self { voters: initial.voters().collect(), initial: Some(initial), ..Self::default() };
         for id in &voters {
@@ -180,25 +185,14 @@ impl Cluster {
         cluster
     }
 
-    /// Restarts all members with `configuration` at the end of their logs, before any election.
-    pub(in crate::raft::tests) fn store_on_all(&mut self, configuration: &Configuration) {
-        for id in self.ids() {
-            let disk = &mut self.member(id).disk;
-            let position = Position { index: disk.last().index.next(), ..disk.last() };
-            disk.log.push(Entry::new(position, configuration.encode().unwrap()));
-            self.start_unchecked(id);
-        }
-    }
-
     /// Connects a member to all running members.
     pub(in crate::raft::tests) fn connect(&mut self, id: NodeId) {
         let runs = |other: &NodeId| self.members[other].raft.is_some();
         for other in self.ids().into_iter().filter(runs).filter(|other| *other != id).collect::<Vec<_>>() {
             for (at, met) in [(id, other), (other, id)] {
-                let (incarnation, max_protocol) =
-                    (self.incarnation(met), self.members[&met].config.max_protocol);
+                let incarnation = self.incarnation(met);
                 if let Some(raft) = self.raft(at) {
-                    raft.on_peer_connected(incarnation, max_protocol, ([127, 0, 0, 1], 7000).into());
+                    raft.on_peer_connected(incarnation, ([127, 0, 0, 1], 7000).into());
                 }
                 self.process_ready(at);
             }
@@ -296,13 +290,13 @@ impl Cluster {
         let base = disk.base();
         let at_base = (!late || disk.snapshot.is_some()).then(|| self.snapshot_configuration(id));
 
-        // As in a driver, the voters of version 1 come without a configuration.
+        // As in a driver, the static voters come without a configuration.
         let membership = match (&at_base, disk.log.first()) {
             (Some(configuration), _) => configuration.membership(),
             (None, Some(_)) => StaticMembership { voters: [id].into() },
             (None, None) => StaticMembership::default(),
         };
-        let at_base = at_base.filter(|configuration| configuration.cluster_version.has_dynamic_membership());
+        let at_base = at_base.filter(|configuration| configuration.has_disk_ids());
         let at_base = at_base.map(|configuration| (base.index, configuration));
 
         let member = self.members.get_mut(&id).unwrap();
@@ -554,8 +548,7 @@ impl Cluster {
         }
         for raft in rafts {
             let (incarnation, last) = (raft.core.incarnation(), raft.core.log.last());
-            let had_vote = raft.configuration().cluster_version.has_static_membership()
-                || self.voters.contains(&incarnation);
+            let had_vote = raft.configuration().is_static() || self.voters.contains(&incarnation);
             assert!(
                 had_vote || last.index.0 <= self.committed_entries.len() as u64,
                 "14: {incarnation:?} holds {last}"

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `cluster 3 [knob=value …] [n3.knob=value …]` | new members, each with the bootstrap entry |
 //! | `founded 3 [knob=value …]` | the same, led by n1, which has committed a configuration at index 3 |
-//! | …, the knob `stored=4` | the cluster version of their logs; default 6 |
+//! | …, the knob `static=1` | their logs name the voters without disk ids |
 //! | …, the knob `map=100` | bytes of a snapshot for each entry; default 0 |
 //! | `restore n1 log=1,1,2 [term=3] [vote=n2] [snapshot=2]` | a member with this disk: one term an entry |
 //! | `campaign n1` | ticks it until it asks for votes |
@@ -31,7 +31,7 @@
 //! | `found n1` | founds a cluster in its empty log |
 //! | `change n1`, `change n1 n4?`, `change n1 -n3` | asks for another configuration |
 //! | `connect n1` | connects it to all running nodes |
-//! | `met n1 n2 [speaks=7]` | n1 gets a hello from n2 |
+//! | `met n1 n2` | n1 gets a hello from n2 |
 //! | `wish n1 join n4 [copy] [instead_of=n3] [empty] [moved]` | n4 requests to join, as if its log were `empty`, or from elsewhere |
 //! | `wish n1 remove n3`, `allow n3`, `lead [n2]`, `revoke` | an operator's requests |
 //! | `check_voters n1`, `tolerance n1` | begins a count of the voters; shows its result |
@@ -48,10 +48,9 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use raftmap_storage::types::{Entry, HardState, Index, NodeId, Position, SnapshotId, Term};
 
-use super::cluster::{Cluster, Envelope, address, config, disk_id};
+use super::cluster::{Cluster, Envelope, Voters, address, config, disk_id};
 use super::disk::{Disk, Queue};
 use super::trace::{describe, describe_configuration, role};
-use crate::raft::Version;
 use crate::raft::entry;
 use crate::raft::membership::configuration::Role;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
@@ -117,15 +116,6 @@ impl<'a> CommandArgs<'a> {
 
     fn number(&self, name: &str) -> u64 {
         self.named.get(name).map_or(0, |value| value.parse().unwrap())
-    }
-
-    /// The protocol version that a node announces.
-    fn max_protocol(&self) -> Version {
-        self.version("speaks")
-    }
-
-    fn version(&self, name: &str) -> Version {
-        self.named.get(name).map_or(Version::OLDEST_RUNNING, |version| Version(version.parse().unwrap()))
     }
 
     fn has(&self, word: &str) -> bool {
@@ -216,11 +206,10 @@ fn command(cluster: &mut Cluster, line: &str) {
         "connect" => cluster.connect(node(args.get(1))),
         "met" => {
             let incarnation = cluster.incarnation(node(args.get(2)));
-            cluster.raft(node(args.get(1))).unwrap().on_peer_connected(
-                incarnation,
-                args.max_protocol(),
-                ([127, 0, 0, 1], 7000).into(),
-            );
+            cluster
+                .raft(node(args.get(1)))
+                .unwrap()
+                .on_peer_connected(incarnation, ([127, 0, 0, 1], 7000).into());
         }
         "wish" => admin_request(cluster, &args),
         "configuration" => {
@@ -246,7 +235,8 @@ fn command(cluster: &mut Cluster, line: &str) {
 }
 
 fn start_cluster(cluster: &mut Cluster, args: &CommandArgs<'_>) {
-    *cluster = Cluster::stored(args.version("stored"), args.get(1).parse().unwrap(), |id| {
+    let naming = if args.number("static") > 0 { Voters::Static } else { Voters::WithDiskIds };
+    *cluster = Cluster::stored(naming, args.get(1).parse().unwrap(), |id| {
         let mut config = config(id);
         let own = format!("n{id}.");
         for (knob, value) in &args.named {
@@ -256,7 +246,7 @@ fn start_cluster(cluster: &mut Cluster, args: &CommandArgs<'_>) {
                 None => knob,
             };
             match knob {
-                "another's" | "map" | "stored" => {}
+                "another's" | "map" | "static" => {}
                 "entries" => config.append_entries_max = value,
                 "bytes" => config.append_bytes_max = value,
                 "window" => config.inflight_appends_max = value,
@@ -264,7 +254,6 @@ fn start_cluster(cluster: &mut Cluster, args: &CommandArgs<'_>) {
                 "uncommitted" => config.uncommitted_bytes_max = value as u64,
                 "log_bytes" => config.log_bytes_max = Some(value as u64),
                 "tail" => config.tail_bytes = value,
-                "speaks" => config.max_protocol = Version(value as u32),
                 "tick_ms" => config.tick_ms = value as u64,
                 unknown => panic!("knob: {unknown}"),
             }
@@ -382,7 +371,7 @@ fn admin_request(cluster: &mut Cluster, args: &CommandArgs<'_>) {
             let joiner = joiner(cluster, target.unwrap(), wanted_role);
             let origin = joiner.origin.filter(|_| !args.has("empty"));
             let address = if args.has("moved") { address(NodeId(90)) } else { joiner.address };
-            AdminRequest::Join(JoinRequest { max_protocol: args.max_protocol(), origin, address, ..joiner })
+            AdminRequest::Join(JoinRequest { origin, address, ..joiner })
         }
         "remove" => AdminRequest::Remove(target.unwrap()),
         "allow" => AdminRequest::Allow(target.unwrap()),

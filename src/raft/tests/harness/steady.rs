@@ -2,11 +2,11 @@
 
 use raftmap_storage::types::NodeId;
 
-use super::cluster::{Cluster, address, config, disk_id};
+use super::cluster::{Cluster, Voters, address, config, disk_id};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::tests::members::request_change;
-use crate::raft::{Incarnation, Raft, RoleKind, Version};
+use crate::raft::{Incarnation, Raft, RoleKind};
 
 pub(in crate::raft::tests) const LEADER: NodeId = NodeId(1);
 /// Ticks after which a leader no longer counts a silent follower as heard: three quorum checks.
@@ -57,9 +57,9 @@ pub(in crate::raft::tests) fn led_cluster(size: u64) -> Cluster {
     cluster
 }
 
-/// A cluster with a leader, on a stored log of `cluster_version`. The voters in `down` have not started.
-pub(in crate::raft::tests) fn stored_cluster(cluster_version: Version, size: u64, down: &[u64]) -> Cluster {
-    let mut cluster = Cluster::stored(cluster_version, size, config);
+/// A cluster with a leader, on a stored log. The voters in `down` have not started.
+pub(in crate::raft::tests) fn stored_cluster(naming: Voters, size: u64, down: &[u64]) -> Cluster {
+    let mut cluster = Cluster::stored(naming, size, config);
     down.iter().for_each(|id| cluster.crash(NodeId(*id), 0));
     elect(&mut cluster);
     cluster
@@ -102,7 +102,6 @@ pub(in crate::raft::tests) fn request_twice(
 pub(in crate::raft::tests) fn newcomer(id: u64) -> JoinRequest {
     JoinRequest {
         incarnation: incarnation(id),
-        max_protocol: Version::OLDEST_RUNNING,
         address: address(NodeId(id)),
         wanted_role: JoinerWantedRole::Vote { replacing: None },
         origin: None,

@@ -15,28 +15,17 @@
 //! `Err(())` reports a failure, after which the core asks again later. `sometimes!` only marks a case that the
 //! simulation tests must reach.
 //!
-//! # Snapshots from before an upgrade
+//! # Snapshots with static voters
 //!
-//! A snapshot is not sent if it is older than an upgrade that its receiver depends on.
-//!
-//! The [cluster version](crate::replica::membership::versions) is part of the configuration, so a snapshot has the
-//! version that held at its index. Two upgrades can make an earlier snapshot unfit to *seed* a member, that is, to be
-//! the state from which a member with an empty log starts:
-//!
-//! - From version 2 on, configurations name each member's data directory. With an earlier snapshot, the receiver could
-//!   mistake a former directory with its node id for its own.
-//! - From version 4 on, members may keep the map in tables. With an earlier snapshot, the receiver would have to hold
-//!   the whole map in memory.
-//!
-//! In both cases the member waits for a newer snapshot.
+//! Once the configuration has disk ids, an earlier snapshot without them cannot *seed* a member with an empty log. The receiver
+//! could mistake a former directory with its node id for its own, so it waits for a newer snapshot.
 
 use raftmap_storage::types::{Index, NodeId};
 
 use super::configuration_at;
-use crate::kv::StateMachine;
 use crate::raft::{Incarnation, Raft};
 use crate::replica::machine::{BackgroundJob, Replica, ReplicaEnvironment};
-use crate::replica::transfers::{Recipient, RepairStep, Transfer, Transfers};
+use crate::replica::transfers::{Recipient, RepairStep, Transfer};
 use crate::wire::handshake::PeerNote;
 use crate::wire::table_report::MemberTableReport;
 
@@ -116,10 +105,8 @@ impl Replica {
             return self.start_transfer(peer, transfer, effects);
         }
 
-        // `can_seed` rejects a snapshot whose cluster version is too old for a member to start from.
         let suitable = self.snapshot.latest_undamaged().filter(|latest| {
-            can_seed(&self.raft, &self.transfers, &self.map, latest.position.index)
-                && self.tables.can_send_latest(&self.map)
+            can_seed(&self.raft, latest.position.index) && self.tables.can_send_latest(&self.map)
         });
         let Some(snapshot) = suitable else {
             sometimes!("a snapshot was taken for a member that waits for one");
@@ -128,7 +115,7 @@ impl Replica {
 
         let index = snapshot.position.index;
         let source = self.tables.transfer_source(&self.map, index);
-        let shared = self.raft.shared_history_with(peer);
+        let shared = self.raft.shared_history_with(peer, Index(self.transfers.report_of(peer.id).base));
         match self.transfers.begin(to, shared, snapshot, configuration_at(&self.raft, index), source) {
             Some(transfer) => self.start_transfer(peer, transfer, effects),
             None => self.raft.on_snapshot_transfer_result(peer, Err(())),
@@ -214,20 +201,8 @@ impl Replica {
 }
 
 /// Returns whether a member with an empty log could start from a snapshot at `index`.
-pub(super) fn can_seed(raft: &Raft, transfers: &Transfers, map: &StateMachine, index: Index) -> bool {
-    let snapshot_version = configuration_at(raft, index).cluster_version;
-    // A raise that is not committed does not count. Its commit may need the member that waits for the snapshot, and no
+pub(super) fn can_seed(raft: &Raft, index: Index) -> bool {
+    // Disk ids that are not committed do not count. Their commit may need the member that waits for the snapshot, and no
     // newer snapshot can be taken before that.
-    let cluster_version = raft.newest_irrevocable_configuration().cluster_version;
-
-    // Membership is static in version 1, and dynamic from version 2 on.
-    let suits_membership =
-        snapshot_version.has_dynamic_membership() || cluster_version.has_static_membership();
-    if !suits_membership {
-        return false;
-    }
-
-    let some_member_needs_tables =
-        cluster_version.allows_tables() && !transfers.fits_all_memories(map.footprint());
-    snapshot_version.allows_tables() || !some_member_needs_tables
+    configuration_at(raft, index).has_disk_ids() || raft.newest_irrevocable_configuration().is_static()
 }

@@ -76,7 +76,6 @@ impl Replica {
 
         let mut memories = configuration.voters().map(|voter| self.membership.memory_limit_of(voter.id));
         let most_memory = memories.try_fold(0, |most, memory| Some(memory?.max(most)));
-        let may_use_tables = view.cluster_allows_tables || self.tables.are_allowed(&self.map, view);
 
         let resources = Resources {
             voters: &voters,
@@ -84,8 +83,7 @@ impl Replica {
             own_id,
             own_sizes: *self.tables.sizes(),
             // Only a snapshot writes a table, and only a bounded log has regular snapshots.
-            moves_to_tables: may_use_tables && self.config.max_raft_state.is_some(),
-            cluster_allows_tables: view.cluster_allows_tables,
+            moves_to_tables: self.config.max_raft_state.is_some(),
             has_operator_quota: configuration.quota.is_some(),
             is_sole_member: view.is_sole_member,
             is_private_map: self.run.private().is_some(),
@@ -105,7 +103,7 @@ impl Replica {
             return Voter {
                 id,
                 memory,
-                table_disk: size.filter(|_| self.tables.are_allowed(&self.map, self.view())),
+                table_disk: size.filter(|_| self.tables.are_allowed(&self.map)),
                 snapshot_disk: size.filter(|_| writes_snapshots),
                 has_tables: self.map.has_tables(),
             };
@@ -201,7 +199,7 @@ impl Replica {
             ProposeError::Busy { .. }
             | ProposeError::TransferringLeadership
             | ProposeError::LogFull { .. }
-            | ProposeError::Outdated
+            | ProposeError::StaticVoters
             | ProposeError::OwnKind
             | ProposeError::Kind(_) => Refusal::NoSpace,
         })?;

@@ -174,7 +174,6 @@ fn a_joiner_with_an_empty_log_is_refused_until_it_answers_at_its_advertised_addr
     let (mut node, at) = (voter(1).start(), parse_address("four:1"));
     let joiner = JoinRequest {
         incarnation: incarnation(4),
-        max_protocol: Version::NEWEST,
         address: at.clone(),
         wanted_role: JoinerWantedRole::Copy,
         origin: None,

@@ -266,7 +266,7 @@ fn a_peer_below_the_oldest_running_protocol_is_refused_with_both_versions() {
     for (ours, needed) in [(voter(1), 7), (NodeSetup::at_version_1(1), 6), (NodeSetup::empty(1), 6)] {
         let mut node = ours.start();
         let mut handshake = NodeSetup::at_version_1(2).handshake();
-        handshake.hello.protocol_max = Version::V5;
+        handshake.hello.protocol_max = Version(5);
         let refusal = node.check_and_report(node.inbound_handshake(handshake)).unwrap_err();
         assert_eq!(refusal.cause, HandshakeRefusalCause::OtherVersion);
         let needs = format!("needs protocol {needed}");

@@ -147,7 +147,7 @@ fn init_bootstraps_a_sole_voter_that_serves_no_client_yet_even_after_a_crash() {
     restarted.tick(1);
     for mut node in [asked, restarted] {
         assert_eq!(node.raft.configuration().membership().voters, [NodeId(1)].into());
-        assert_eq!(node.raft.configuration().cluster_version, Version::NEWEST);
+        assert!(node.raft.configuration().has_disk_ids());
         assert_eq!(node.membership.why_not_serving(&node.raft), Some(NotServing::Initializing));
         assert!(node.request_init(&[(1, 1), (4, 4)]).is_err());
     }

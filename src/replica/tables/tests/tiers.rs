@@ -60,7 +60,6 @@ fn scattered_overwrites_are_merged_with_each_other_and_never_with_a_load_in_key_
 fn assert_no_merge_of_the_load_after(change: impl Fn(&mut Member)) {
     for tables in 22..=26 {
         let mut member = Member::new();
-        member.map.allow_ttls_in_tables();
         for number in 0..tables {
             member.load_table(number);
         }

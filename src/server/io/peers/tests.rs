@@ -121,7 +121,7 @@ async fn a_stopping_node_does_not_call_a_note_malformed() {
 fn a_hello_of_an_old_protocol_without_an_extension_is_refused_with_both_versions() {
     let input = peer_input(&ModelFs::new(9));
     let mut hello = NodeSetup::at_version_1(2).admission().hello_for(NodeId(1));
-    hello.protocol_max = crate::raft::Version::V2;
+    hello.protocol_max = crate::raft::Version(2);
     let refusal = input.check_hello(2, &hello.encode().unwrap()).unwrap_err();
     assert!(refusal.contains("protocol 2 at most") && refusal.contains("needs protocol 6"), "{refusal}");
 }

@@ -122,18 +122,11 @@ pub fn read_map_from_snapshot(reader: &SnapshotFileReader) -> Result<StateMachin
     complete_loaded_map(builder.finish()?, reader)
 }
 
-/// Finishes a map that was decoded from `reader`: enables what the snapshot's cluster version allows, and checks that
-/// the map ends at the log position for which the file is named.
+/// Returns a map that was decoded from `reader`, if it ends at the log position for which the file is named.
 pub(crate) fn complete_loaded_map(
-    mut map: StateMachine,
+    map: StateMachine,
     reader: &SnapshotFileReader,
 ) -> Result<StateMachine, SnapshotLoadError> {
-    if let Ok(configuration) = read_snapshot_configuration(reader)
-        && configuration.cluster_version.allows_ttls_in_tables()
-    {
-        map.allow_ttls_in_tables();
-    }
-
     let name = reader.id().position;
     let found = map.applied();
     if found != name {
@@ -147,7 +140,7 @@ pub(crate) fn complete_loaded_map(
 /// # Errors
 /// The file is intact, but this version cannot decode its configuration.
 pub fn read_snapshot_configuration(reader: &SnapshotFileReader) -> Result<Configuration, ConfigurationError> {
-    // A snapshot of cluster version 1 has no encoded configuration, only a list of voters.
+    // A static configuration is stored as a list of voters.
     let encoded = reader.roster();
     if encoded.is_empty() {
         return Ok(Configuration::from_bootstrap_voters(&reader.header().membership.voters));

@@ -50,15 +50,13 @@ use super::load::SnapshotMapBuilder;
 pub use super::load::SnapshotReceiveError;
 use super::load::{self, SnapshotLoadError};
 use super::stream::incoming::IncomingSnapshotStream;
-use super::tables::{TableConverter, bytes_needed_to_convert_snapshot, table_format_at};
+use super::tables::{TableConverter, bytes_needed_to_convert_snapshot};
 use crate::kv::StateMachine;
-use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
 use crate::replica::disk::budget::{DiskBudget, with_margin};
 use crate::replica::effects::{ReceivedSnapshot, ReplicaInput};
 use crate::replica::tables::intake::RefusedSnapshot;
 use crate::server::io::cluster_name::ClusterName;
-use crate::server::io::format;
 use crate::server::io::node_state::lock;
 use crate::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
 
@@ -206,7 +204,7 @@ impl<F: Fs> SnapshotReceiver<F> {
     /// Lets the receiver write to the directory `tables`, and so accept streams.
     ///
     /// `bytes` is the size above which a snapshot file is loaded into a table instead of memory. A node that already
-    /// has tables loads every file into a table. In both cases the snapshot's cluster version must allow tables.
+    /// has tables loads every file into a table.
     pub fn with_tables_above(self, tables: Arc<TableDir<F>>, bytes: u64) -> Self {
         Self { tables: Some(TableDestination { dir: tables, in_memory_bytes_max: bytes }), ..self }
     }
@@ -326,22 +324,16 @@ impl<F: Fs> SnapshotReceiver<F> {
         let snapshot = *file.id();
         let SnapshotId { position, length, .. } = snapshot;
 
-        // The file's header has the encoded configuration (`roster`), except at cluster version 1.
-        let version = match Configuration::decode(file.roster()) {
-            Ok(configuration) => configuration.cluster_version,
-            Err(_) => Version::V1,
-        };
         let tables = match &self.tables {
-            Some(tables) if version.allows_tables() && tables.takes_file(length) => tables,
+            Some(tables) if tables.takes_file(length) => tables,
             _ => return Ok(IncomingMap::InMemory(SnapshotMapBuilder::new(length))),
         };
 
         // The disk must hold the rest of the file, and the table beside it.
-        let format = table_format_at(version);
-        let needed = length - file.offset() + bytes_needed_to_convert_snapshot(start, length, format);
+        let needed = length - file.offset() + bytes_needed_to_convert_snapshot(start, length);
         self.check_free_space(SnapshotTransferId { snapshot, changes_after: None, length }, needed)?;
 
-        let converter = TableConverter::new(&tables.dir, position.index.0, format);
+        let converter = TableConverter::new(&tables.dir, position.index.0);
         Ok(IncomingMap::OnDisk(Box::new(converter)))
     }
 
@@ -479,9 +471,6 @@ impl<F: Fs> IncomingSnapshot<F> {
             }
         };
 
-        // Older releases must be kept out of the directory before the log refers to this snapshot.
-        format::require_format_for(self.receiver.guard.as_ref(), &configuration)?;
-
         let SnapshotAnnouncement { term, snapshot, .. } = self.announcement;
         let streamed_bytes = self.is_stream().then_some(self.transfer_id.length);
         Ok(ReceivedSnapshot { from: self.from, term, snapshot, configuration, map, streamed_bytes })
@@ -524,9 +513,6 @@ impl<F: Fs> IncomingSnapshot<F> {
         let configuration = load::read_configuration_of_cluster(reader, self.receiver.cluster.settle())?;
         if configuration.membership() != self.announcement.membership {
             return Err("the snapshot and its announcement list different members".to_owned().into());
-        }
-        if self.is_stream() && !configuration.cluster_version.allows_tables() {
-            return Err("the snapshot's cluster version allows no tables".to_owned().into());
         }
         Ok(configuration)
     }

@@ -25,7 +25,6 @@ use crate::replica::machine::ReplicaInput;
 use crate::replica::stop::{StopReason, chain};
 use crate::replica::tables::damage::TableDamage;
 use crate::replica::tables::jobs::TableEvent;
-use crate::server::io::format;
 
 /// Where a snapshot is written.
 pub struct SnapshotWriteDestination<'a, F: Fs> {
@@ -142,9 +141,6 @@ pub(crate) fn write_chunks<F: Fs>(
         what: "a configuration that cannot be written",
     })?;
 
-    // Older releases must be kept out of the directory before it holds a snapshot that they could misread.
-    format::require_format_for(guard, configuration)?;
-
     let mut writer = SnapshotFileWriter::with_roster(fs.clone(), dir, header, &bytes)?;
     if let Some(guard) = guard {
         writer = writer.guarded(guard.clone());
@@ -158,17 +154,13 @@ pub(crate) fn write_chunks<F: Fs>(
     writer.publish()
 }
 
-/// Encodes a configuration for a snapshot's header. At cluster version 1 the result is empty: the header's list of
+/// Encodes a configuration for a snapshot's header. For a static one the result is empty: the header's list of
 /// voters says it all.
 ///
 /// # Errors
 /// The configuration cannot be encoded.
 pub fn encode_configuration(configuration: &Configuration) -> Result<Bytes, ConfigurationError> {
-    if configuration.cluster_version.has_static_membership() {
-        Ok(Bytes::new())
-    } else {
-        configuration.encode()
-    }
+    if configuration.is_static() { Ok(Bytes::new()) } else { configuration.encode() }
 }
 
 /// Returns the input that tells the replica the result of writing a snapshot. A failure of the disk stops the node,
@@ -224,7 +216,7 @@ mod tests {
         let cluster = ClusterId([1; 16]);
         fs.create_dir_all(dir).unwrap();
         let first = Configuration::from_bootstrap_voters(&[NodeId(1), NodeId(2)].into());
-        let mut named = Configuration { cluster_version: crate::raft::Version::V2, ..first.clone() };
+        let mut named = first.clone();
         for Member { disk, address, .. } in named.members.values_mut() {
             *disk = DiskId([4; 16]);
             *address = Some("a:1".parse().unwrap());

@@ -154,7 +154,7 @@ impl<F: Fs> SnapshotSendAttempt<F> {
     ) -> Result<(SnapshotTransferOffer, OutgoingSnapshotBody<F>), String> {
         let Self { fs, dir, shared, threads, peer, announcement } = &**self;
         // A node that is connected with another data directory is not a member yet. If it got a log, it would be
-        // mistaken for a former member. The oldest cluster version records no disk ids, and has a wildcard that matches
+        // mistaken for a former member. A static configuration records no disk ids, and has a wildcard that matches
         // any directory.
         if peer.disk != WILDCARD_DISK_ID
             && shared.connected_peer(peer.id).map(|connected| connected.disk) != Some(peer.disk)

@@ -141,9 +141,6 @@ impl OutgoingSnapshotStream {
         let map = load_map_with_tables(snapshot, self.changes.tables().to_vec())?;
         let pair_bytes =
             map.data_bytes() + map.len_with_internal() as u64 * STREAM_RECORD_HEADER_BYTES as u64;
-        if !map.allows_ttls_in_tables() {
-            return Ok(pair_bytes);
-        }
 
         // Each of a TTL's records has a header, the key and the expiry time.
         let bytes_beside_key = (STREAM_RECORD_HEADER_BYTES + EXPIRY_TIME_BYTES) as u64;

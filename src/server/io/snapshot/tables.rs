@@ -3,11 +3,9 @@
 //! Such a map keeps its latest changes in a tree in memory. For a snapshot, that tree is *frozen* and then *flushed*:
 //! written as one more table. The snapshot file itself is then *without pairs*, and holds the client sessions.
 //!
-//! Tables have two *formats*. The first holds only pairs, so the TTLs stay in memory and in the snapshot file. The
-//! second, which came with cluster version 5, holds each TTL twice: sorted by key, and in the *expiry queue*, sorted by
-//! expiry time.
+//! A table holds each TTL twice: sorted by key, and in the *expiry queue*, sorted by expiry time.
 //!
-//! A map in memory has a snapshot file *with all pairs* instead, which every release can read. This module converts in
+//! A map in memory has a snapshot file *with all pairs* instead. This module converts in
 //! both directions:
 //!
 //! - `TableConverter` builds a table from a file with all pairs, for a map that does not fit in memory.
@@ -18,14 +16,12 @@ use std::path::Path;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader, SnapshotFileWriter as SnapshotWriter};
-use raftmap_storage::table::{
-    KeySorter, Table, TableDir, TableFormat, TableName, TablePart, TableRecord, TableWriter,
-};
+use raftmap_storage::table::{KeySorter, Table, TableDir, TableName, TablePart, TableRecord, TableWriter};
 use raftmap_storage::types::Position;
 
 use super::load::{SnapshotLoadError, complete_loaded_map};
 use crate::kv::{FrozenTree, SnapshotDecoder, StateMachine, queue_key_of};
-use crate::raft::Version;
+use crate::migrate;
 use crate::replica::disk::budget::with_margin;
 
 /// Writes a frozen tree as a table, and publishes the table. An empty tree is written too, because the tables must
@@ -37,7 +33,6 @@ pub(super) fn flush_frozen_memtable<F: Fs>(
     // The horizon is the log index above which the table records every removal of a key. The floor is a lower bound on
     // the keys in the map's expiry queue.
     let mut writer = dir.create(frozen.name(), frozen.tombstone_horizon_index())?;
-    writer.set_format(frozen.table_format());
     writer.set_expiry_floor(frozen.expiry_floor());
     frozen.records().try_for_each(|record| writer.add(record))?;
     writer.publish()
@@ -51,7 +46,6 @@ pub(super) fn flush_and_merge<F: Fs>(
 ) -> Result<Table, SnapshotError> {
     let through = frozen.name().through;
     let mut writer = dir.create(TableName { after: 0, through }, through)?;
-    writer.set_format(tables.iter().map(Table::format).fold(frozen.table_format(), Ord::max));
     writer.set_expiry_floor(frozen.expiry_floor());
     frozen.for_each_live_record(tables, |record| Ok(writer.add(record)?))?;
     writer.publish()
@@ -60,21 +54,12 @@ pub(super) fn flush_and_merge<F: Fs>(
 /// Returns the disk space needed to convert a snapshot file of `length` bytes to a table. `start` is the beginning of
 /// the file's content.
 ///
-/// In the second table format, TTLs need extra space. A TTL has one record in the file, but two in the table and one
+/// TTLs need extra space. A TTL has one record in the file, but two in the table and one
 /// more in a temporary sort. The overhead that the map's quota counts for TTLs serves as the estimate for those
 /// records.
-pub(crate) fn bytes_needed_to_convert_snapshot(start: &[u8], length: u64, format: TableFormat) -> u64 {
-    let ttl_bytes = match format {
-        TableFormat::First => 0,
-        TableFormat::Second => SnapshotDecoder::estimate_footprint(start, length).ttl_bytes,
-    };
+pub(crate) fn bytes_needed_to_convert_snapshot(start: &[u8], length: u64) -> u64 {
+    let ttl_bytes = SnapshotDecoder::estimate_footprint(start, length).ttl_bytes;
     with_margin(length.saturating_add(ttl_bytes))
-}
-
-/// Returns the format of a table that is built from a snapshot of this cluster version. Only the second format can hold
-/// TTLs.
-pub(crate) fn table_format_at(version: Version) -> TableFormat {
-    if version.allows_ttls_in_tables() { TableFormat::Second } else { TableFormat::First }
 }
 
 /// Returns whether a snapshot file is without pairs, and so needs tables to make a map.
@@ -94,7 +79,8 @@ pub fn load_map_with_tables(
     reader: &SnapshotFileReader,
     tables: Vec<Table>,
 ) -> Result<StateMachine, SnapshotLoadError> {
-    complete_loaded_map(decode_without_pairs(reader)?.finish_on_tables(tables)?, reader)
+    let decoder = decode_content(migrate::ttls::decoder_above(&tables), reader)?;
+    complete_loaded_map(decoder.finish_on_tables(tables)?, reader)
 }
 
 /// Loads the map of a snapshot file whose tables were deleted. A placeholder stands in for the tables, so that reading
@@ -103,7 +89,7 @@ pub(crate) fn load_map_without_tables<F: Fs>(
     reader: &SnapshotFileReader,
     dir: &TableDir<F>,
 ) -> Result<StateMachine, SnapshotLoadError> {
-    let decoder = decode_without_pairs(reader)?;
+    let decoder = decode_content(SnapshotDecoder::without_keeping_ttls(), reader)?;
 
     // The placeholder covers all log indexes up to the snapshot, and claims the least size that the tables could have
     // had.
@@ -112,9 +98,11 @@ pub(crate) fn load_map_without_tables<F: Fs>(
     complete_loaded_map(decoder.finish_on_tables(vec![placeholder])?, reader)
 }
 
-/// Decodes a snapshot file's whole content, and keeps everything but the pairs.
-fn decode_without_pairs(reader: &SnapshotFileReader) -> Result<SnapshotDecoder, SnapshotLoadError> {
-    let mut decoder = SnapshotDecoder::without_keeping_pairs();
+/// Feeds a snapshot file's whole content to `decoder`.
+fn decode_content(
+    mut decoder: SnapshotDecoder,
+    reader: &SnapshotFileReader,
+) -> Result<SnapshotDecoder, SnapshotLoadError> {
     for chunk in reader.content() {
         decoder.feed(&chunk?)?;
     }
@@ -132,21 +120,13 @@ pub(crate) struct TableConverter<F: Fs> {
 }
 
 impl<F: Fs> TableConverter<F> {
-    /// Starts the table for a snapshot at the log index `index`. A table of the second format also takes the TTLs.
-    pub(crate) fn new(dir: &TableDir<F>, index: u64, format: TableFormat) -> Self {
+    /// Starts the table for a snapshot at the log index `index`.
+    pub(crate) fn new(dir: &TableDir<F>, index: u64) -> Self {
         sometimes!("a snapshot was loaded into a table");
 
         // The table has the whole map, so it covers all log indexes after 0, and needs no earlier table.
-        let mut writer = dir.create_writer_for_received_table(TableName { after: 0, through: index }, 0);
-        if let Ok(writer) = &mut writer {
-            writer.set_format(format);
-        }
-
-        // The decoder keeps nothing that the table takes: the pairs, and in the second format the TTLs too.
-        let decoder = match format {
-            TableFormat::First => SnapshotDecoder::without_keeping_pairs(),
-            TableFormat::Second => SnapshotDecoder::without_keeping_ttls(),
-        };
+        let writer = dir.create_writer_for_received_table(TableName { after: 0, through: index }, 0);
+        let decoder = SnapshotDecoder::without_keeping_ttls();
         Self { decoder, writer, expiry_queue: KeySorter::new(dir, index, TablePart::ExpiryQueue) }
     }
 

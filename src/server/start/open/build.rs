@@ -4,7 +4,7 @@
 //!
 //! - The *bootstrap entry* is the first entry of a cluster's log, with the initial voters and the limits on keys and
 //!   values.
-//! - *Configurations* are the log entries that define the members from cluster version 2 on. Without any, the members
+//! - *Configurations* are the log entries that define the members. Without any, the members
 //!   are the *first voters*: those of the snapshot, or else those of the bootstrap entry.
 //! - The *boot count* is the number of [runs](crate::replica::machine::private) from this directory.
 //! - The node sends its [hello](crate::wire::hello) to each peer.
@@ -25,7 +25,7 @@ use raftmap_storage::types::{Index, Position, StaticMembership as Voters, Term};
 use super::{NodeOpener, OpenedNode, RecoveredDirectory};
 use crate::kv::Limits;
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::{Leadership, NodeRunId, PersistedRaftState, Raft, RaftConfig, Version};
+use crate::raft::{Leadership, NodeRunId, PersistedRaftState, Raft, RaftConfig};
 use crate::replica::machine::PrivateRun;
 use crate::replica::machine::Replica;
 use crate::replica::membership::Membership;
@@ -90,11 +90,6 @@ impl<F: Fs> NodeOpener<'_, F> {
         let snapshot = log.snapshot;
         let mut raft = restore_raft(raft_config, log, first_voters, configurations, leaderships)?;
 
-        // A map stays open to the last release while that may still run: beside a takeover, or after the command.
-        if has_log && options.kind.private_open().is_some_and(|open| open.keeps_clients || open.is_command) {
-            raft.allow_version(Version::OLDEST_RUNNING);
-        }
-
         // Build the replica around the core and the map.
         let membership = Membership::new(settings, recovered_membership, &mut raft);
         let mut replica =
@@ -133,7 +128,7 @@ impl<F: Fs> NodeOpener<'_, F> {
 }
 
 /// Builds the Raft core from the recovered log. `first_voters` holds the voters that apply while `configurations` is
-/// empty, as it is at cluster version 1.
+/// empty.
 fn restore_raft(
     config: RaftConfig,
     recovered: RecoveredLog,
@@ -164,16 +159,15 @@ fn begin_run<F: Fs>(
     spares_leases: bool,
 ) -> io::Result<()> {
     let status = replica.raft().status();
-    let version = replica.raft().configuration().cluster_version;
     let (boot, reading) = options.clocks_at_open.unwrap_or_else(read_machine_clocks);
 
     let Some(open) = options.kind.private_open() else {
-        let stored = files.read_clock_anchor(status.last.term, version);
+        let stored = files.read_clock_anchor();
         let term = stored.as_ref().map_or(Term(0), |anchor| anchor.term);
         replica.keep_own_time(WallClockMapping::begin_run(stored, (term, status.last.index), boot, reading));
         return Ok(());
     };
-    let mapping = files.load_wall_clock((status.last, version), status.term.next(), boot, reading);
+    let mapping = files.load_wall_clock(status.last.index, status.term.next(), boot, reading);
     let mut run = PrivateRun::new(mapping.map_err(io::Error::other)?);
 
     // A shared map also serves other processes. `keeps_clients` says that such processes may still be running from

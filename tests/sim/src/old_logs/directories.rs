@@ -3,7 +3,6 @@
 //! The *holders* are a quorum that has every committed entry. The first of them was the last leader, and has the whole tail.
 //! The other members lag, and one of them may have the branch.
 
-use raftmap::raft::Version;
 use raftmap::raft::entry::CONFIGURATION;
 use raftmap::replica::membership::files::{ClusterRecord, StateFileWrite};
 use raftmap::server::io::snapshot::save;
@@ -11,7 +10,7 @@ use raftmap::server::io::state_files::StateFiles;
 use raftmap::server::start::open::sync_all_queued;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, HardState, SnapshotMark};
-use raftmap::storage::{DataDirFormat, DataDirIdentity, Wal, open_keeping};
+use raftmap::storage::{DataDirIdentity, Wal, open_keeping};
 use raftmap::wire::cluster::CommittedEntryFingerprint;
 
 use super::history::{OldHistory, Step};
@@ -42,6 +41,7 @@ impl World {
         let logs = self.draw_member_logs(plan, &history, &mut rng);
         for (at, wal) in wals.into_iter().enumerate() {
             self.store_member_log(at, wal, &logs[at], &history);
+            self.nodes[at].disk.set_directory_format(self.nodes[at].dir(), plan.version.into());
         }
 
         for step in &history.trunk[..history.committed] {
@@ -129,9 +129,6 @@ impl World {
         let entries = Vec::from_iter(log.steps.iter().map(|step| step.entry.clone()));
         let newest = &log.steps[log.steps.len() - 1].configuration;
         node.configuration = Some(newest.clone());
-        if let Some(format) = directory_format(newest.cluster_version) {
-            wal.guard().upgrade_directory_format(format).expect("the disk is well");
-        }
         if let Some(model) = &mut self.model {
             model.record_written(&entries);
         }
@@ -181,11 +178,11 @@ impl World {
     /// Hits the coverage marks that describe the stored logs.
     fn mark_old_logs(&mut self, plan: OldLogs, history: &OldHistory) {
         self.trace.sometimes(match plan.version {
-            Version::V1 if plan.has_id_entry => "old logs had version 1 and an id entry",
-            Version::V1 => "old logs had version 1 and no id entry",
-            Version::V2 => "old logs had version 2",
-            Version::V3 => "old logs had version 3",
-            Version::V4 => "old logs had version 4",
+            1 if plan.has_id_entry => "old logs had version 1 and an id entry",
+            1 => "old logs had version 1 and no id entry",
+            2 => "old logs had version 2",
+            3 => "old logs had version 3",
+            4 => "old logs had version 4",
             _ => "old logs had version 5",
         });
         if history.trunk.len() > history.committed {
@@ -208,15 +205,4 @@ fn create_directory(node: &mut SimNode) -> Wal<ModelFs> {
     let (wal, ..) = opened.expect("the disk is well");
     node.disk_id = Some(wal.disk_id());
     wal
-}
-
-/// Returns the format that a release gave a directory at this cluster version, or `None` if storage chooses it.
-fn directory_format(version: Version) -> Option<DataDirFormat> {
-    match version {
-        Version::V1 | Version::V2 => None,
-        Version::V3 => Some(DataDirFormat::Spans),
-        Version::V4 => Some(DataDirFormat::Fourth),
-        Version::V5 => Some(DataDirFormat::Fifth),
-        _ => Some(DataDirFormat::Sixth),
-    }
 }

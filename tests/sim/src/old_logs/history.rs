@@ -17,9 +17,9 @@ use raftmap::kv::{
     ApplyOutcome, Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner,
     StateMachine, Transact, Transaction, Write,
 };
+use raftmap::raft::Leadership;
 use raftmap::raft::entry::{BootstrapEntry, command_payload, no_op_payload};
 use raftmap::raft::membership::configuration::{Configuration, Member, Role};
-use raftmap::raft::{Leadership, Version};
 use raftmap::storage::types::{Entry, Index, Position, Term};
 
 use super::{LAST_OLD_TERM, OldLogs, Unfinished};
@@ -28,6 +28,8 @@ use crate::rng::SimRng;
 
 /// The owner of the old cluster's only session.
 const OWNER: SessionOwner = SessionOwner([9; 16]);
+/// The place of the cluster version in an encoded configuration.
+const CLUSTER_VERSION_OFFSET: usize = 2;
 /// The log time that marks the id entry.
 const ID_ENTRY_TIME: LogTime = LogTime(1);
 /// The TTL of the old keys that have one. They expire early in the world, before or after the raise.
@@ -64,6 +66,8 @@ pub(super) struct OldHistory {
 struct LogBuilder {
     steps: Vec<Step>,
     term: Term,
+    /// The cluster version with which a configuration is written.
+    version: u8,
     session: SessionId,
     keys: Vec<(String, Index)>,
 }
@@ -84,8 +88,9 @@ impl OldHistory {
             log.propose(Proposal { at: ID_ENTRY_TIME, request });
             id_entry = Some(log.last().entry.clone());
         }
-        if plan.version.has_dynamic_membership() {
-            log.configure(first_configuration(plan.version, id, initial));
+        if plan.version > 1 {
+            log.version = plan.version;
+            log.configure(first_configuration(id, initial));
         }
         log.open_session();
         log.put_keys(rng.between(1, 4), rng);
@@ -109,7 +114,7 @@ impl OldHistory {
             log.configure(next);
         }
 
-        let has_id = plan.has_id_entry || plan.version.has_dynamic_membership();
+        let has_id = plan.has_id_entry || plan.version > 1;
         Self {
             trunk: log.steps,
             branch: branch.steps,
@@ -136,6 +141,7 @@ impl LogBuilder {
         Self {
             steps: vec![Step { entry, map, configuration }],
             term,
+            version: 1,
             session: SessionId(0),
             keys: Vec::new(),
         }
@@ -167,11 +173,10 @@ impl LogBuilder {
     }
 
     fn configure(&mut self, configuration: Configuration) {
-        let step = self.append(configuration.encode().expect("the configuration is valid"));
+        let mut payload = configuration.encode().expect("the configuration is valid").to_vec();
+        payload[CLUSTER_VERSION_OFFSET] = self.version;
+        let step = self.append(payload.into());
         step.map.skip_entry(step.entry.position);
-        if configuration.cluster_version.allows_ttls_in_tables() {
-            step.map.allow_ttls_in_tables();
-        }
         step.configuration = Arc::new(Configuration { leaderships: None, ..configuration });
     }
 
@@ -200,7 +205,7 @@ impl LogBuilder {
             let key = format!("old-{}-{index}", self.term);
             let id = RequestId { session: self.session, sequence: index.0, acked_below: index.0 };
 
-            let request = if self.last().configuration.cluster_version >= Version::V2 && rng.below(3) == 0 {
+            let request = if self.version > 1 && rng.below(3) == 0 {
                 let transaction = Transaction::new().put_for(key, "expires", TTL);
                 Request::Transact { owner: OWNER, transact: Transact { id, transaction } }
             } else {
@@ -215,7 +220,7 @@ impl LogBuilder {
 
     /// Returns the configuration that the last leader has appended at the end of its log, if any.
     fn unfinished_configuration(
-        &self,
+        &mut self,
         unfinished: Unfinished,
         id: ClusterUuid,
         nodes: &[SimNode],
@@ -226,8 +231,9 @@ impl LogBuilder {
         match unfinished {
             Unfinished::Nothing => return None,
             Unfinished::Raise(version) => {
-                next = first_configuration(version, id, nodes);
-                if version.names_leaderships() {
+                self.version = version;
+                next = first_configuration(id, nodes);
+                if version >= 6 {
                     next.leaderships =
                         Some(Leadership { first: self.next_index(), id: rng.between(1, 1 << 40) }.into());
                 }
@@ -246,10 +252,9 @@ impl LogBuilder {
     }
 }
 
-/// Returns a configuration of `version` in which `voters` are the only members.
-fn first_configuration(version: Version, id: ClusterUuid, voters: &[SimNode]) -> Configuration {
+/// Returns a configuration in which `voters` are the only members.
+fn first_configuration(id: ClusterUuid, voters: &[SimNode]) -> Configuration {
     let mut configuration = Configuration::from_bootstrap_voters(&[].into());
-    configuration.cluster_version = version;
     configuration.origin[..16].copy_from_slice(&id.to_bytes());
     configuration.members = voters.iter().map(|node| (node.id(), member(node, Role::Voter))).collect();
     configuration

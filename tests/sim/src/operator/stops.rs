@@ -82,7 +82,7 @@ impl World {
                 logged.or(process.peers_and_join.0.get(&id.0).copied()) == Some(node_address(other))
             });
         let has_another_disk = listed.is_some_and(|member| Some(member.disk) != node.disk_id)
-            && their_raft.configuration().cluster_version.has_dynamic_membership();
+            && their_raft.configuration().has_disk_ids();
         let end = |position: raftmap::storage::types::Position| (position.term, position.index);
         let has_grown = their_raft.newest_irrevocable_configuration().voters().count() > 1
             && end(their_raft.configuration_positions()[1]) > end(raft.configuration_positions()[0]);
@@ -167,9 +167,10 @@ impl World {
             "a copy takes the connection of node {}, whose first process is still connected",
             peer.id()
         );
-        let names_directories = peer.process.as_ref().is_some_and(|process| {
-            process.replica.raft().newest_irrevocable_configuration().cluster_version.has_dynamic_membership()
-        });
+        let names_directories = peer
+            .process
+            .as_ref()
+            .is_some_and(|process| process.replica.raft().newest_irrevocable_configuration().has_disk_ids());
         let id = peer.id();
         let refusing = node
             .process
@@ -346,8 +347,7 @@ impl World {
                 (process.replica.raft().configuration(), process.replica.membership().cluster_id());
             let address = configuration.member(node.id()).and_then(|member| member.address.as_ref());
             let listed = MemberRecord { disk: configuration.disk_of(node.id()), address, cluster_id };
-            let agrees = configuration.cluster_version.has_dynamic_membership()
-                && check_may_quarantine(found, listed).is_ok();
+            let agrees = configuration.has_disk_ids() && check_may_quarantine(found, listed).is_ok();
             self.is_leader(*leader)
                 && self.is_responsive(*leader)
                 && agrees

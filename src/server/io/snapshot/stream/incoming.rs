@@ -18,9 +18,7 @@ use std::path::Path;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{SnapshotFileReader, SnapshotFileReceiver};
-use raftmap_storage::table::{
-    KeySpace, TABLE_KEY_BYTES_MAX, TableDir, TableFormat, TableName, TableRecord, TableWriter,
-};
+use raftmap_storage::table::{KeySpace, TABLE_KEY_BYTES_MAX, TableDir, TableName, TableRecord, TableWriter};
 
 use super::{
     KEY_LENGTH_BITS, STREAM_CRC_BYTES, STREAM_RECORD_HEADER_BYTES, TOMBSTONE_VALUE_LENGTH, VALUE_BYTES_MAX,
@@ -112,16 +110,12 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         self.live_bytes.take()
     }
 
-    /// Reads the map's size and the table's format from the first chunk of the snapshot file, if that chunk has
+    /// Reads the map's size from the first chunk of the snapshot file, if that chunk has
     /// arrived.
     fn read_start_of_snapshot(&mut self) -> Result<(), SnapshotReceiveError> {
         let Some(start) = self.snapshot.read_back()? else { return Ok(()) };
         self.has_read_start = true;
         self.live_bytes = SnapshotDecoder::live_bytes_of(start);
-        // Only the second table format can hold TTLs.
-        if SnapshotDecoder::has_ttls_in_tables(start) {
-            self.table.set_format(TableFormat::Second);
-        }
         Ok(())
     }
 
@@ -212,7 +206,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         ensure_stream_is_valid(snapshot_needs_tables(&reader)?, "its snapshot file")?;
 
         // Decode the snapshot file, which has the map's position, its limits and its counts of records.
-        let mut decoder = SnapshotDecoder::without_keeping_pairs();
+        let mut decoder = SnapshotDecoder::without_keeping_ttls();
         for chunk in reader.content() {
             decoder.feed(&chunk?).map_err(SnapshotLoadError::from)?;
         }

@@ -12,7 +12,6 @@ use super::*;
 use crate::kv::{
     Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
 };
-use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, Member as Seat};
 use crate::replica::effects::{ReceivedSnapshot, ReplicaInput};
 use crate::replica::tables::jobs::TableEvent;
@@ -24,10 +23,7 @@ const CLUSTER: ClusterId = ClusterId([1; 16]);
 const OWNER: SessionOwner = SessionOwner([1; 16]);
 
 fn configuration() -> Configuration {
-    let mut configuration = Configuration {
-        cluster_version: Version::V4,
-        ..Configuration::from_bootstrap_voters(&[NodeId(1)].into())
-    };
+    let mut configuration = Configuration::from_bootstrap_voters(&[NodeId(1)].into());
     for Seat { disk, address, .. } in configuration.members.values_mut() {
         (*disk, *address) = (DiskId([4; 16]), Some("a:1".parse().unwrap()));
     }
