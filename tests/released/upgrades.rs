@@ -34,7 +34,7 @@ mod stored {
     mod raw_client;
     mod steps;
     mod writes;
-    mod v0_8 {
+    mod v0_9 {
         mod make;
     }
 
@@ -74,7 +74,7 @@ mod diverged {
 /// The part of the release's programs that is too slow for the suite `released`.
 mod face {
     mod json;
-    mod v0_8 {
+    mod v0_9 {
         mod torture;
 
         use super::json;

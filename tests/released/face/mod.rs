@@ -4,6 +4,6 @@ mod commands;
 mod http;
 mod json;
 mod resp;
-mod v0_8;
+mod v0_9;
 
 use super::{fixtures, operate};
