@@ -1,5 +1,5 @@
 //! Compatibility with the releases. The files of each release open with all data, and programs that follow the user docs of the last
-//! one keep compiling and working. The rolling upgrades are a test target of their own, `upgrades.rs`, and pytest runs the tests in
+//! one keep compiling and working. The upgrades of running clusters are a test target of their own, `upgrades.rs`, and pytest runs the tests in
 //! `python` and `frameworks`.
 //!
 //! | file       | its job                                                   |

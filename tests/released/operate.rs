@@ -3,21 +3,20 @@
 #![allow(dead_code, reason = "two test targets share this file, and each uses a part of it")]
 
 use std::collections::BTreeMap;
-use std::fs;
 
 use raftmap::cluster::{MemberRole, Members, TableStatus};
 use raftmap::net::Fingerprint;
-use raftmap::results::Scan;
+use raftmap::results::{Event, Scan};
 use raftmap::storage::os::OsFs;
 use raftmap::{Clerk, Keys, Transaction};
-use support::{Cluster, CommandOutput, DEADLINE, Program, TIMEOUT, eventually};
+use support::{Cluster, CommandOutput, DEADLINE, Program, TIMEOUT, eventually, within_deadline};
 
 use super::fixtures::contents::{Contents, Value, escape_bytes};
 
 /// Log time that a test may use up, in milliseconds.
 pub(crate) const TTL_SLACK_MS: u64 = 600_000;
 
-/// Starts all nodes with `program` on empty directories, and founds their cluster.
+/// Starts all nodes with `program` on empty or restored directories, and founds their cluster.
 pub(crate) fn found(cluster: &mut Cluster, program: &Program, more: &[&str]) {
     cluster.initial_members.clear();
     for id in cluster.ids() {
@@ -55,12 +54,6 @@ pub(crate) async fn stop_all(cluster: &mut Cluster) {
     for id in cluster.ids() {
         stop(cluster, id).await;
     }
-}
-
-/// Kills a node and deletes its data directory.
-pub(crate) fn wipe(cluster: &mut Cluster, id: u64) {
-    cluster.kill(id);
-    fs::remove_dir_all(cluster.node_dir(id)).unwrap();
 }
 
 /// Runs an operator's command of `program`, which must succeed.
@@ -158,6 +151,19 @@ pub(crate) async fn read_ttls(clerk: &Clerk) -> BTreeMap<String, u64> {
     ttls
 }
 
+/// By index, how many of these `keys` keys with the `prefix` each entry after `after` has removed for their age.
+pub(crate) async fn read_expiries(clerk: &Clerk, prefix: &str, after: u64, keys: u64) -> BTreeMap<u64, u64> {
+    let mut watch = clerk.watch(Keys::prefix(prefix), Some(after)).await.unwrap();
+    let mut expiries = BTreeMap::new();
+    while expiries.values().sum::<u64>() < keys {
+        let event = within_deadline(watch.next()).await;
+        let Ok(Event::Changes { index, changes }) = event else { panic!("{event:?}") };
+        assert!(changes.iter().all(|change| change.expired), "{changes:?}");
+        *expiries.entry(index).or_default() += changes.len() as u64;
+    }
+    expiries
+}
+
 /// The state of a node's tables. `None`: its map is in memory.
 pub(crate) async fn read_table_status(cluster: &Cluster, id: u64) -> Option<TableStatus> {
     let address = cluster.addresses[&id];
@@ -170,7 +176,7 @@ pub(crate) async fn read_table_status(cluster: &Cluster, id: u64) -> Option<Tabl
 pub(crate) async fn assert_is_usable(clerk: &Clerk) {
     const NAME: &str = "upgraded";
     let queue = clerk.queue(NAME);
-    eventually("a push", async || queue.push("job").await).await;
+    queue.push("job").await.unwrap();
 
     let [holder, rival] = [clerk.lease(DEADLINE).await.unwrap(), clerk.lease(DEADLINE).await.unwrap()];
     let lock = holder.try_lock(NAME).await.unwrap().expect("a free lock");

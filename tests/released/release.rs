@@ -3,9 +3,7 @@
 use support::Program;
 
 /// As `tests/released/build` names the release.
-const VERSION: &str = "0.8";
-/// The name of the release's folder in `fixtures`.
-pub(crate) const FIXTURE: &str = crate::fixtures::v0_8::RELEASE;
+pub(crate) const VERSION: &str = "0.9";
 
 /// The command `raftmap`.
 pub(crate) fn server() -> Program {

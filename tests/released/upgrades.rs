@@ -1,4 +1,4 @@
-//! Rolling upgrades from the last release to this build, with that release's own binaries. These tests fail without them:
+//! The upgrade from the last release to this build, with that release's own binaries. These tests fail without them:
 //!
 //! ```text
 //! tests/released/build && cargo test --test upgrades -- --test-threads 3
@@ -6,7 +6,8 @@
 //!
 //! | file       | its job                                          |
 //! |------------|--------------------------------------------------|
-//! | `client`   | the workloads of the clients and the processes   |
+//! | `upgrade`  | restarts under load, and the refusals            |
+//! | `client`   | what a process does with either build's library  |
 //! | `workers`  | starts and steers those processes                |
 //! | `fixtures` | the data directories that the clusters start on  |
 //! | `operate`  | steps on a cluster of any build                  |
@@ -26,6 +27,7 @@ mod fixtures;
 mod operate;
 mod python;
 mod release;
+mod upgrade;
 mod workers;
 
 /// The making of the fixtures, which is too slow for the suite `released`.
@@ -38,7 +40,7 @@ mod stored {
         mod make;
     }
 
-    use super::{fixtures, operate, release};
+    use super::{fixtures, operate};
 }
 
 /// All openings of the clusters whose members' logs differ. The suite `released` has only a few.
@@ -65,7 +67,7 @@ mod diverged {
     }
 
     fn open_all(majority: Majority) {
-        for version in 1..=6 {
+        for version in 1..=7 {
             open_each(&Diverged::all_at(version), majority);
         }
     }

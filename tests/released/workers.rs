@@ -1,10 +1,10 @@
-//! Steers the [workers](crate::client::worker) that share a private map or a member, whichever build they run.
+//! Steers the [workers](crate::client::worker) of either build.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use support::Program;
+use support::{Cluster, Program};
 
 use crate::client::worker::Worker;
 use crate::release;
@@ -18,16 +18,6 @@ pub(crate) enum Build {
 }
 
 impl Build {
-    pub(crate) const BOTH: [Self; 2] = [Self::Released, Self::Current];
-
-    /// The other one of [`BOTH`](Self::BOTH).
-    pub(crate) fn other(self) -> Self {
-        match self {
-            Self::Released => Self::Current,
-            Self::Current => Self::Released,
-        }
-    }
-
     /// The command `raftmap` of this build.
     pub(crate) fn command(self) -> Program {
         match self {
@@ -37,7 +27,7 @@ impl Build {
     }
 }
 
-/// A Rust worker of the current build runs in the test's process, and any other is a process of its own.
+/// A worker of the current build runs in the test's process, and any other is a process of its own.
 pub(crate) enum RunningWorker {
     Process(WorkerProcess),
     Current(Box<Worker>),
@@ -56,21 +46,22 @@ impl RunningWorker {
         Self::start(build, &[role, dir.to_str().unwrap()])
     }
 
+    /// Starts a worker as a client of all nodes.
+    #[track_caller]
+    pub(crate) fn connect(build: Build, cluster: &Cluster) -> Self {
+        let mut args = vec!["client".to_owned(), cluster.options().identity.unwrap().display().to_string()];
+        args.extend(cluster.addresses.values().map(ToString::to_string));
+        Self::start(build, &Vec::from_iter(args.iter().map(String::as_str)))
+    }
+
     /// Starts a worker with the arguments of its program, and waits until it has opened what they name.
     #[track_caller]
-    pub(crate) fn start(build: Build, args: &[&str]) -> Self {
+    fn start(build: Build, args: &[&str]) -> Self {
         match build {
             Build::Released => {
                 Self::Process(WorkerProcess::start(release::program("worker").command().args(args)))
             }
             Build::Current => Self::Current(Box::new(Worker::open(args).unwrap())),
-        }
-    }
-
-    pub(crate) fn pid(&self) -> u32 {
-        match self {
-            Self::Process(process) => process.child.id(),
-            Self::Current(_) => std::process::id(),
         }
     }
 

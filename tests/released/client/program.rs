@@ -1,22 +1,24 @@
-//! The last release's client as a program. `tests/released/build` compiles it against that release's library.
-//!
-//! ```text
-//! client IDENTITY KEY SERVER…        runs until standard input ends, then prints how many numbers it appended
-//! ```
+//! The [worker] as a program, which `tests/released/build` compiles against the last release's library. It prints `open`, and then
+//! answers each line of its standard input with one line.
 
-mod workload;
-mod writes;
+mod features;
+mod load;
+mod worker;
 
-#[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let [identity, key, servers @ ..] = &std::env::args().skip(1).collect::<Vec<_>>()[..] else {
-        return Err("client IDENTITY KEY SERVER…".into());
-    };
-    let servers = servers.iter().map(|server| server.parse()).collect::<Result<Vec<_>, _>>()?;
-    let options = raftmap::ConnectOptions { identity: Some(identity.into()) };
-    let (ended, end) = tokio::sync::oneshot::channel();
-    // Not a blocking task: the runtime would wait for it, and a failed workload would not end the process.
-    std::thread::spawn(|| ended.send(std::io::copy(&mut std::io::stdin(), &mut std::io::sink())));
-    println!("{}", workload::run(raftmap::Clerk::connect(&servers, &options)?, key.clone(), end).await?);
+fn main() {
+    if let Err(error) = serve() {
+        eprintln!("{}", raftmap::chain(&*error));
+        std::process::exit(1);
+    }
+}
+
+fn serve() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    let args = Vec::from_iter(std::env::args().skip(1));
+    let mut worker = worker::Worker::open(&Vec::from_iter(args.iter().map(String::as_str)))?;
+    println!("open");
+
+    for order in std::io::stdin().lines() {
+        println!("{}", worker.obey(&order?)?);
+    }
     Ok(())
 }

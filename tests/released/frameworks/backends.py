@@ -1,7 +1,8 @@
 """What the releases wrote through their backends for Django and `limits`. This program writes the last fixture:
 
     tests/released/build
-    PYTHONPATH=target/released/0.8/python python -B tests/released/frameworks/backends.py
+    PYTHONPATH=target/released/0.9/python unshare --time --boottime 1 \\
+        python -B tests/released/frameworks/backends.py
 
 That needs GNU tar, Django 5.2 and limits 5.8. Every TTL and every window lasts for centuries, and the limiters
 see a clock that the program sets, so nothing depends on the date.
@@ -30,7 +31,7 @@ import raftmap
 import raftmap.limits
 
 FIXTURES = Path(__file__).parent.parent / "fixtures"
-LAST_ARCHIVE = FIXTURES / "v0_8/frameworks.tar"
+LAST_ARCHIVE = FIXTURES / "v0_9/frameworks.tar"
 # Seconds.
 CENTURY = 100 * 365 * 86_400
 WINDOW = 2 * CENTURY
@@ -99,7 +100,7 @@ def write(path: Path) -> None:
 
 
 def save_fixture() -> None:
-    assert raftmap.__version__ == "0.8.0", f"{raftmap.__file__} is not of the release"
+    assert raftmap.__version__ == "0.9.0", f"{raftmap.__file__} is not of the release"
     with tempfile.TemporaryDirectory() as folder:
         # The backends keep their map open until their process ends.
         subprocess.run([sys.executable, "-B", __file__, f"{folder}/map"], check=True)

@@ -9,7 +9,7 @@ import pytest
 import raftmap
 from write import CENTURY, WRITTEN, Shop, write_values
 
-RELEASES = "v0_6", "v0_7", "v0_8"
+RELEASES = "v0_6", "v0_7", "v0_8", "v0_9"
 HOUR = 3600
 
 
@@ -35,8 +35,20 @@ def test_the_map_of_0_6_has_its_counter(tmp_path: Path) -> None:
         assert m.incr("hits") == 42
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_the_memoized_results_of_a_release_are_computed_again(release: str, tmp_path: Path) -> None:
+def test_the_map_of_0_9_has_its_memoized_results_and_its_jobs(tmp_path: Path) -> None:
+    with raftmap.open(unpack("v0_9", tmp_path)) as m:
+        price: Any = m.memoize(HOUR, name="price", key=lambda item, log: item)(lambda item, log: 0.0)
+        assert (price("tea", None), price("milk", None)) == (4.5, 0.0)
+
+        orders = m.queue("orders")
+        for item, attempts in ("tea", 2), ("milk", 1):
+            with orders.take(timeout=60) as job:
+                assert (job.value, job.attempts) == ({"item": item}, attempts)
+        assert orders.counts() == (1, 0, 0)
+
+
+@pytest.mark.parametrize("release", ["v0_6", "v0_7", "v0_8"])
+def test_the_memoized_results_of_an_earlier_release_are_computed_again(release: str, tmp_path: Path) -> None:
     with raftmap.open(unpack(release, tmp_path)) as m:
         price: Any = m.memoize(HOUR, name="price", key=lambda item, log: item)(lambda item, log: 0.0)
         rent: Any = m.memoize(HOUR, name="rent")(lambda self, months: 0)

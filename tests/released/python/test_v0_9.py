@@ -1,4 +1,4 @@
-"""A program written against the Python package of 0.8.0 (commit bbae28a8).
+"""A program written against the Python package of 0.9.0 (commit 05c8b44e).
 
 Nothing here may be changed for a change elsewhere: that change would break applications too.
 """
@@ -96,6 +96,38 @@ def test_transactions_locks_watches_and_memoize(m: raftmap.Map) -> None:
     assert [cached("a"), cached("a"), cached("b")] == [1, 1, 2]
 
 
+def test_ranges(m: raftmap.Map) -> None:
+    m.update({"event/2027-01-05": "wash", "event/2027-01-09": "dry", "event/2027-02-01": "iron"})
+    assert list(m.values(start="event/2027-01", end="event/2027-02", reverse=True)) == ["dry", "wash"]
+    assert list(m.keys(start="event/2027-02")) == ["event/2027-02-01"]
+    assert dict(m.items(end="event/2027-01-09")) == {"event/2027-01-05": "wash"}
+
+
+def test_work_queues(m: raftmap.Map) -> None:
+    orders = m.queue("orders", attempts=2, ttl=HOUR)
+    orders.push({"item": "tea"})
+    orders.push({"item": "later"}, delay=HOUR)
+    orders.take(timeout=PATIENCE).retry()
+    with pytest.raises(ZeroDivisionError), orders.take(timeout=PATIENCE) as job:
+        assert (job.value, job.attempts) == ({"item": "tea"}, 2)
+        raise ZeroDivisionError
+    counts = orders.counts()
+    assert (counts.waiting, counts.running, counts.failed) == (1, 0, 1)
+
+    [failed] = orders.failed(limit=10)
+    assert failed.push_again() and not failed.discard()
+    with orders.take(timeout=PATIENCE) as job:
+
+        def finish(t: raftmap.Transaction) -> None:
+            t.done(job)
+            t.push(orders, {"item": "milk"})
+
+        m.transact(finish)
+    orders.take(timeout=PATIENCE).retry(HOUR)
+    with pytest.raises(raftmap.Empty):
+        orders.take(timeout=0)
+
+
 def test_the_calls_for_asyncio(m: raftmap.Map, tmp_path: Path) -> None:
     async def body(t: raftmap.AsyncTransaction) -> None:
         assert dict(await t.items(prefix="a", limit=1)) == await t.get_many(["a"])
@@ -130,6 +162,7 @@ def test_the_exceptions(m: raftmap.Map, tmp_path: Path) -> None:
         raftmap.NotDone,
         raftmap.UnknownOutcome,
         raftmap.LockLost,
+        raftmap.HistoryLost,
         raftmap.ChangesMissed,
         raftmap.BadValue,
     ):
@@ -164,6 +197,7 @@ def test_a_member_and_its_client(tmp_path: Path) -> None:
         path=tmp_path / "1", id=1, members=members, identity=secret, timeout=PATIENCE
     ) as member:
         assert raftmap.init(members=members, identity=secret, timeout=PATIENCE)
+        member.wait_serving(timeout=PATIENCE)
         member.wait_ready(timeout=PATIENCE)
         with raftmap.connect(
             servers=members.values(), identity=secret, timeout=PATIENCE, reads="own"

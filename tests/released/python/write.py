@@ -66,6 +66,13 @@ def main(path: str, backup: str) -> None:
     m.memoize(century, name="price", key=lambda item, log: item)(lambda item, log: 4.5)("tea", sys.stderr)
     m.memoize(century, name="rent")(lambda self, months: 900)(Shop("Oslo"), 1)
 
+    # The process dies with its first job.
+    orders = m.queue("orders", ttl=datetime.timedelta(days=1))
+    for item in "tea", "milk":
+        orders.push({"item": item})
+    orders.push({"item": "wine"}, delay=century)
+    _running = orders.take()
+
     # The backup has this lock too, and marks it as one of a process.
     m.lock("nightly", ttl=datetime.timedelta(days=1)).acquire()
     m.backup(backup)

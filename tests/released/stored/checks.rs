@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use raftmap::blocking::Map;
 use raftmap::results::{Compared, Event, Reply};
 use raftmap::wire::client::ResponseBody;
@@ -11,10 +13,11 @@ use raftmap::{Clerk, Keys, OpenOptions};
 use serde_json::Value as Json;
 use support::{Cluster, CommandOutput, DEADLINE, Program, eventually, raftmap_command, run, within_deadline};
 
-use super::fixtures::contents::{Append, Contents, Value, escape_bytes};
+use super::features::{Holds, check_features};
+use super::fixtures::contents::{Append, CANCELLED, Contents, Value, escape_bytes};
 use super::fixtures::v0_2::EXPIRING_PREFIX;
 use super::fixtures::v0_4::{ALONE, CLAIMED, REMOVED_IN_LOG, REMOVED_IN_SNAPSHOT};
-use super::operate::{TTL_SLACK_MS, assert_has_pairs, assert_is_usable, call, read_all_pairs};
+use super::operate::{TTL_SLACK_MS, assert_has_pairs, assert_is_usable, call, found, read_all_pairs};
 use super::raw_client::RawClient;
 
 /// `log verify` and `log dump` are content with every directory.
@@ -55,6 +58,11 @@ pub(super) async fn assert_sessions_are_kept(cluster: &Cluster, written: &Conten
     }
     for commit in &written.commits {
         assert_eq!(asker.commit(commit, 2).await, *commit);
+    }
+    for (&session, &sequence) in &written.cancellations {
+        let (key, value) = (CANCELLED.into(), "late".into());
+        let late = asker.append(&Append { session, sequence, key, value, version: 0, length: 0 }, 2).await;
+        assert!(late.is_err(), "{late:?}");
     }
     for session in &written.sessions {
         let known = written.appends.iter().find(|append| append.session == *session).unwrap();
@@ -106,20 +114,35 @@ pub(super) fn restore(cluster: &Cluster, sources: impl IntoIterator<Item = PathB
 pub(super) fn assert_same_export(backup: &Path, export: &Path, written: &Contents) {
     let backup = backup.to_str().unwrap();
     run(&["backup", "--check", backup]).expect_code(0);
+    // Jobs have internal keys. Their timers and holds may have run out, so `import` is what checks them.
     let lines = |bytes: &[u8]| -> Vec<serde_json::Map<String, Json>> {
-        serde_json::Deserializer::from_slice(bytes).into_iter().map(Result::unwrap).collect()
+        let lines = serde_json::Deserializer::from_slice(bytes).into_iter::<Json>().map(Result::unwrap);
+        let own =
+            lines.filter(|line| !field_bytes(line, "key").is_some_and(|key| raftmap::is_internal(&key)));
+        own.map(|line| line.as_object().unwrap().clone()).collect()
     };
     let old = lines(&fs::read(export).unwrap());
     let new = lines(&run(&["export", "--from", backup]).expect_code(0).stdout);
     assert_eq!([old.len(), new.len()], [written.pairs.len() + 1; 2]);
     for (old, new) in old.iter().zip(&new) {
         // The export was taken after the backup, at a later index and log time. A line may gain fields.
+        let is_near = |found: &Json, wanted: u64| found.as_u64().unwrap().abs_diff(wanted) < TTL_SLACK_MS;
         let is_kept = |(name, value): (&String, &Json)| match (name.as_str(), new.get(name)) {
             ("index", _) => true,
-            ("for_ms", Some(ttl)) => ttl.as_u64().unwrap().abs_diff(value.as_u64().unwrap()) < TTL_SLACK_MS,
+            ("pairs", _) if !written.features.is_empty() => true,
+            ("for_ms", Some(ttl)) => is_near(ttl, value.as_u64().unwrap() - written.age_ms()),
+            ("until_ms", Some(end)) => is_near(end, value.as_u64().unwrap()),
             (_, found) => found == Some(value),
         };
         assert!(old.iter().all(is_kept), "{old:?} became {new:?}");
+    }
+}
+
+/// The `key` or the `value` of a line of an export. The last line has neither.
+pub(super) fn field_bytes(line: &Json, field: &str) -> Option<Vec<u8>> {
+    match line[field].as_str() {
+        Some(text) => Some(text.into()),
+        None => Some(STANDARD.decode(line[format!("{field}_base64")].as_str()?).unwrap()),
     }
 }
 
@@ -177,6 +200,7 @@ pub(super) fn open_private_map(dir: &Path, options: OpenOptions) -> Map {
 pub(super) fn check_private_map(map: Map, dir: &Path, mut now: Contents) {
     map.block_on(assert_has_pairs(map.clerk(), &now));
     map.block_on(assert_removed_keys_are_absent(map.clerk()));
+    map.block_on(check_features(map.clerk(), &now, Holds::Released));
     map.block_on(write_more(map.clerk(), &mut now, 0));
     map.block_on(assert_is_usable(map.clerk()));
     map.compact().unwrap();
@@ -195,10 +219,11 @@ pub(super) async fn check_restore(
     let mut cluster = ALONE.cluster(folder);
     let restored = restore(&cluster, sources);
     assert_eq!(restored["sources"][0]["cluster_id"].as_str(), written.cluster_id.as_deref(), "{restored}");
-    cluster.spawn(1);
+    found(&mut cluster, &Program::current(), &[]);
     let clerk = cluster.clerk();
     let now = wait_for_expiries(&clerk, written, restored["index"].as_u64().unwrap()).await;
     assert_has_pairs(&clerk, &now).await;
+    check_features(&clerk, &now, Holds::RunOut).await;
     assert_eq!(clerk.add("span/7", 1).await.unwrap(), 8);
     assert_is_usable(&clerk).await;
 }

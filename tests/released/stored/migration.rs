@@ -165,7 +165,7 @@ fn a_disk_that_is_too_full_is_refused_with_an_amount_that_suffices() {
         assert_eq!(stored(&disk, &log), before);
 
         let MigrationError::NoSpace { needed_bytes, .. } = refusal else { unreachable!() };
-        let message = raftmap::StartError::from(refusal).to_string();
+        let message = raftmap::errors::StartError::from(refusal).to_string();
         assert!(message.contains(&format!("needs {} KiB", needed_bytes.div_ceil(1024))), "{message}");
 
         disk.set_quota(Some(disk.used() + needed_bytes));

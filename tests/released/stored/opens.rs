@@ -11,6 +11,7 @@ use super::checks::{
     assert_has_cluster_state, assert_same_export, check_private_map, check_restore, open_private_map,
     wait_for_expiries, write_more,
 };
+use super::features::{Holds, check_features};
 use super::fixtures::contents_of;
 use super::fixtures::v0_5::{
     BACKUP_OF_MEMORY, BACKUP_OF_SHARED, BACKUP_OF_TABLES, EXPORT, GUESTS_LOCK, IN_MEMORY, IN_TABLES, SECRET,
@@ -30,6 +31,7 @@ pub(super) async fn check_cluster_in_memory(release: &str) {
     let with_secret = ConnectOptions { identity: Some(folder.path().join(SECRET)) };
     let clerk = Clerk::connect(&servers, &with_secret).unwrap().with_deadline(DEADLINE);
     assert_has_cluster_state(&cluster, &clerk, &now).await;
+    check_features(&clerk, &now, Holds::Kept).await;
     write_more(&clerk, &mut now, 0).await;
 
     // Two members are a quorum, so only this shows that the secret and the certificate have met.
@@ -45,6 +47,7 @@ pub(super) async fn check_cluster_in_tables(release: &str) {
     let clerk = cluster.clerk();
     let mut now = wait_for_expiries(&clerk, &written, written.index.unwrap()).await;
     assert_has_cluster_state(&cluster, &clerk, &now).await;
+    check_features(&clerk, &now, Holds::Kept).await;
     write_more(&clerk, &mut now, 0).await;
 }
 

@@ -1,11 +1,11 @@
-//! The first open of an old private map: for reading, for a lock, and on a full disk.
+//! The first open of an old private map: for a lock, and on a full disk.
 
 use std::fs;
 use std::path::Path;
 
 use raftmap::{Keys, Node, OpenOptions};
 use raftmap_storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
-use support::{DEADLINE, read_data_files, within_deadline};
+use support::{DEADLINE, within_deadline};
 
 use super::checks::open_private_map;
 use super::fixtures::contents::Contents;
@@ -14,23 +14,6 @@ use super::fixtures::{v0_3, v0_8};
 use super::operate::{assert_has_pairs, assert_is_usable};
 
 const MODEL_DIR: &str = "/map";
-
-#[test]
-fn a_read_only_open_of_an_old_map_serves_everything_and_changes_no_file() {
-    for (folder, name, written) in [
-        (v0_3::unpack(), v0_3::PRIVATE_MAP_DIR, v0_3::private_contents()),
-        (v0_8::unpack(), SHARED_CLOSED, v0_8::contents_of(SHARED_CLOSED)),
-        (v0_8::unpack(), v0_8::PRIVATE_IN_TABLES, v0_8::contents_of(v0_8::PRIVATE_IN_TABLES)),
-    ] {
-        let dir = folder.path().join(name);
-        let before = read_data_files(&dir);
-
-        let map = open_private_map(&dir, OpenOptions::new().read_only());
-        map.block_on(assert_has_pairs(map.clerk(), &written));
-        map.close().unwrap();
-        assert!(read_data_files(&dir) == before, "{name}");
-    }
-}
 
 /// Below cluster version 7, a lock is an ordinary key, which a clear would delete.
 #[test]

@@ -90,6 +90,13 @@ impl<'a> RawClient<'a> {
         Commit { index: index.0, reply, ..commit.clone() }
     }
 
+    /// Uses up a sequence number, as a client of 0.9.0 does for a write of `key` that is in doubt.
+    pub(crate) async fn cancel(&mut self, session: u64, sequence: u64, key: &str, acked_below: u64) {
+        let id = RequestId { session: SessionId(session), sequence, acked_below };
+        let transaction = Transaction::new().when(Condition::at(key, u64::MAX));
+        self.request_from_leader(RequestBody::Transact(Transact { id, transaction })).await.unwrap();
+    }
+
     /// Asks the leader, until there is an answer that stands.
     async fn request_from_leader(&mut self, body: RequestBody) -> Result<ResponseBody, Refusal> {
         let answer = async || match self.try_request(body.clone()).await {

@@ -67,3 +67,8 @@ pub(super) fn has_record(tables: &[Table], part: TablePart, key: &str) -> bool {
 pub(super) fn has_tables(dir: &Path) -> bool {
     fs::read_dir(dir).unwrap().any(|file| file.unwrap().file_name().to_string_lossy().starts_with("table-"))
 }
+
+/// The cluster version that an encoded configuration states.
+pub(super) fn cluster_version_in(configuration: &[u8]) -> u32 {
+    u16::from_le_bytes([configuration[2], configuration[3]]).into()
+}

@@ -8,8 +8,35 @@ use raftmap::results::{Compared, Reply};
 use raftmap::wire::client::ResponseBody;
 use support::{Cluster, Program};
 
-use super::fixtures::contents::{Append, Commit, Contents};
+use super::fixtures::contents::{Append, CANCELLED, Commit, Contents};
+use super::fixtures::{FixtureCluster, use_stored_addresses};
 use super::raw_client::RawClient;
+use crate::workers::{Build, RunningWorker};
+
+/// Whether the files will be archived.
+pub(super) fn is_saving() -> bool {
+    std::env::var_os("SAVE_FIXTURE").is_some()
+}
+
+/// The build that writes the files.
+pub(super) fn writer() -> Build {
+    if is_saving() { Build::Released } else { Build::Current }
+}
+
+/// The nodes of a new cluster, which do not run yet.
+pub(super) fn new_cluster(folder: &Path, kind: FixtureCluster) -> Cluster {
+    let mut cluster = kind.cluster(folder);
+    if is_saving() {
+        use_stored_addresses(&mut cluster);
+    }
+    cluster
+}
+
+/// Lets the `worker` write jobs, locks and a typed map under `label`.
+pub(super) fn write_features(worker: &mut RunningWorker, label: &str, contents: &mut Contents) {
+    worker.ask(&format!("features {label}"));
+    contents.features.push(label.into());
+}
 
 /// Makes an authority, the identities of nodes 1 to `nodes` and a client's, in `secrets`.
 pub(super) fn issue_identities(folder: &Path, program: &Program, nodes: u64) {
@@ -58,7 +85,8 @@ pub(super) async fn write_in_new_session(asker: &mut RawClient<'_>, appends: &mu
     session
 }
 
-/// A session that keeps the replies of appends and of three transactions: one done, one unmet, one aborted.
+/// A session that keeps the replies of appends and of three transactions: one done, one unmet, one aborted. Its last write
+/// is cancelled.
 pub(super) async fn session_with_commits(cluster: &Cluster, contents: &mut Contents) {
     let mut asker = RawClient::new(cluster);
     let session = write_in_new_session(&mut asker, &mut contents.appends).await;
@@ -70,4 +98,6 @@ pub(super) async fn session_with_commits(cluster: &Cluster, contents: &mut Conte
         let commit = Commit { session, sequence, present, counter, index: 0, reply: String::new() };
         contents.commits.push(asker.commit(&commit, 2).await);
     }
+    asker.cancel(session, 7, CANCELLED, 2).await;
+    contents.cancellations.insert(session, 7);
 }

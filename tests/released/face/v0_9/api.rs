@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use raftmap::blocking::{self, Map};
 use raftmap::restore::{self, AcceptLostWrites};
+use raftmap::results::{Compared, Event, Scan};
 use raftmap::settings::Reads;
 use raftmap::typed::TypedError;
 use raftmap::{
@@ -17,11 +18,10 @@ type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 #[test]
-#[expect(unused_must_use, reason = "the manual of 0.8.0 ignored a mismatch of `compare_and_put`")]
 fn the_basic_calls() -> Outcome {
     let map = Map::temporary()?;
     let version = map.put("user/ada", "admin")?;
-    map.compare_and_put("user/ada", version, "owner")?;
+    assert!(matches!(map.compare_and_put("user/ada", version, "owner")?, Compared::Swapped { .. }));
     map.put_many([("user/bob", "guest")])?;
     map.resolving(DEADLINE).append("user/bob", "!")?;
     assert!(map.get("user/ada")?.is_some_and(|found| found.value == "owner" && found.version > version));
@@ -37,6 +37,11 @@ fn the_basic_calls() -> Outcome {
 
     map.put_for("session/7", "ada", HOUR)?;
     assert_eq!((map.touch("session/7", HOUR)?, map.add_for("requests/ada", 1, HOUR)?), (true, 1));
+    assert!(map.get_with_ttl(["session/7"])?[0].as_ref().ok_or("absent")?.left.is_some());
+
+    let scan = Scan::prefix("user/");
+    let page = map.scan(scan.clone())?;
+    assert!(page.pairs.len() == 2 && scan.next(&page).is_none() && map.get_stale("user/ada")?.is_some());
 
     let refusal = map.put("large", vec![0; 2 << 20]).unwrap_err();
     assert!(matches!(refusal, Error::TooLarge { .. }) && !refusal.is_retryable() && !refusal.is_in_doubt());
@@ -78,6 +83,70 @@ fn transactions_snapshots_and_typed_maps() -> Outcome {
         (now.get(&tea)?, now.count(..)?, orders.at(&map.snapshot()?).range(..).count()),
         (Some(9), 1, 0)
     );
+    Ok(())
+}
+
+#[test]
+fn a_typed_map_is_copied_to_another_type_and_refuses_the_wrong_one() -> Outcome {
+    let map = Map::temporary()?;
+    let old = map.typed::<u32, String>("emails");
+    old.put(&7, &"ada@example.org".into())?;
+    assert!(matches!(map.typed::<u64, String>("emails").get(&7), Err(TypedError::KeyType { .. })));
+
+    let new = map.typed::<(u64, u32), Vec<String>>("emails-2");
+    for pair in old.pairs(..) {
+        let (id, email) = pair?;
+        new.put(&(u64::from(id), 1), &vec![email])?;
+    }
+    old.delete_all(..)?;
+    assert_eq!(new.within(&7).pairs(..).next().ok_or("empty")??, (1, vec!["ada@example.org".to_owned()]));
+    Ok(())
+}
+
+#[test]
+fn work_queues() -> Outcome {
+    let map = Map::temporary()?;
+    let orders = map.queue("orders").with_attempts(2).with_ttl(HOUR);
+    orders.push("tea")?;
+    orders.push_after("later", HOUR)?;
+    orders.take()?.retry()?;
+    drop(orders.take_timeout(DEADLINE)?);
+    let counts = orders.counts()?;
+    assert_eq!((counts.waiting, counts.running, counts.failed), (1, 0, 1));
+
+    let failed = orders.failed(10)?;
+    assert!(failed[0].push_again()? && !failed[0].discard()?);
+    let job = orders.take()?;
+    match job.done_with(Transaction::new().add(job.value(), 1)) {
+        Err(Error::JobLost) => panic!("lost"),
+        result => result?,
+    };
+    assert_eq!(map.get("tea")?.ok_or("absent")?.value, "1");
+
+    let sums = map.queue("sums").typed::<Vec<u32>>();
+    map.apply(Transaction::new().push_job(&sums, &vec![1, 2])?)?;
+    sums.push(&vec![3])?;
+    sums.take()?.retry_after(HOUR)?;
+    let job = sums.take()?;
+    assert_eq!(job.value(), &[3]);
+    Ok(job.done()?)
+}
+
+#[test]
+fn a_watch_goes_on_from_a_snapshot() -> Outcome {
+    let map = Map::temporary()?;
+    let snapshot = map.snapshot()?;
+    let watch = map.watch(Keys::prefix("order/"), Some(snapshot.index()))?;
+    assert_eq!(snapshot.range(Keys::prefix("order/")).count(), 0);
+
+    let registration = map.register("order/1", "tea", HOUR)?;
+    registration.set_value("milk")?;
+    let mut values = Vec::new();
+    for event in watch.take(2) {
+        let Event::Changes { changes, .. } = event? else { break };
+        values.extend(changes.into_iter().filter_map(|change| Some(change.now?.value)));
+    }
+    assert_eq!(values, ["tea", "milk"]);
     Ok(())
 }
 
@@ -124,10 +193,10 @@ async fn the_async_calls() -> Outcome {
     })
     .await?;
     match watch.next().await? {
-        raftmap::results::Event::Changes { index, changes } => {
+        Event::Changes { index, changes } => {
             assert!(index > 0 && changes[0].key == "paper")
         }
-        raftmap::results::Event::Gap { .. } => panic!("a gap"),
+        Event::Gap { .. } => panic!("a gap"),
     }
 
     let _here: raftmap::results::Registration = map.register("web/a", "here", HOUR).await?;
@@ -169,6 +238,7 @@ fn a_private_map_is_shared_backed_up_and_restored() -> Outcome {
 
     let found = restore::look(&[dir, backup])?;
     assert_eq!((found.pairs(), found.missing()), (1, None));
+    assert_eq!(found.losses().count(), 0);
     found.restore_alone(&restored, AcceptLostWrites)?;
     assert_eq!(Map::open(&restored)?.add("requests", 1)?, 3);
     Ok(())
@@ -204,13 +274,14 @@ async fn an_embedded_member_is_initialised_monitored_and_reached_by_other_client
     let options = NodeOptions::for_member(folder.path().join("1"), 1, members, &secret)?;
     let node = Node::start(options.listen(address).memory(64 << 20).shared()).await?;
     node.init_cluster(DEADLINE).await?;
+    node.wait_serving(DEADLINE).await?;
     node.wait_ready(DEADLINE).await?;
 
     let map = node.with_deadline(DEADLINE);
     map.remove_member(3).await?;
     map.allow_member(3).await?;
     assert_eq!(map.transfer_leadership(Some(1)).await?, 1);
-    let _ = node.monitor().readiness().await;
+    let _ = (node.monitor().readiness().await, node.monitor().cluster_readiness().await);
     assert!(node.monitor().metrics_text().await?.contains("raftmap_voters 1\n"));
 
     let http = raftmap::http::listen("127.0.0.1:0".parse()?).await?;
@@ -261,7 +332,9 @@ async fn other_names(
         Error::Busy { .. }
         | Error::ClusterChanged
         | Error::Contended
+        | Error::Damaged { .. }
         | Error::Forked
+        | Error::HistoryLost { .. }
         | Error::NoSpace
         | Error::NodeFailed { .. }
         | Error::NotReady { .. }

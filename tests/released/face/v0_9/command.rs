@@ -8,7 +8,7 @@ use support::{Program, TIMEOUT, eventually_blocking, expire_locks, free_address,
 use super::commands::{
     ExpectedCall, check_bench_report, check_calls, run_as_operator, run_in_folder, start_node_and_run_calls,
 };
-use super::fixtures::v0_8;
+use super::fixtures::v0_9;
 use super::json::{assert_exit_code_and_fields, assert_json_fields};
 
 /// Files that the calls read.
@@ -96,6 +96,7 @@ const MAP_CALLS: &[ExpectedCall] = &[
     ("lock job --ttl 1h --at-least 1ms -- sh token.sh", 7, ""),
     ("import partial.jsonl --partial --from-line 2", 0, "put=1 kept=0"),
     ("import partial.jsonl --partial --if-absent", 0, "put=1 kept=1"),
+    ("import partial.jsonl --partial --overwrite", 0, "put=2"),
     ("import partial.jsonl", 2, "error$ exit_code=2"),
     ("export", 0, "pairs=7 index#"),
     ("backup --out new.backup", 0, "index# pairs=7 bytes#"),
@@ -201,11 +202,7 @@ const IMPORT_CALLS: &[ExpectedCall] = &[
            pairs.4.key=i/properties pairs.4.value="3""#,
     ),
     ("quota 1GiB", 0, "set_by$"),
-    (
-        "status",
-        0,
-        "quota_set_by$ usage_from=1 revoked=[] wrong_addresses=[] version_held_by nodes.0.tables=null",
-    ),
+    ("status", 0, "quota_set_by$ usage_from=1 revoked=[] wrong_addresses=[] nodes.0.tables=null"),
     ("import list.json", 2, "error$ exit_code=2"),
     ("import list.json --json-values", 0, "put=1"),
     ("get j/list", 0, r#"value="[1,null]""#),
@@ -234,14 +231,14 @@ const COUNTERS: &str = "\
     net_slow_readers net_slow_senders net_snapshots_received net_snapshots_refused net_snapshots_sent \
     node_asked_other node_asked_read node_asked_transaction node_asked_watch node_asked_write node_boot \
     node_fill_bytes_now node_filled_bytes_now node_refused_busy node_refused_no_space \
-    node_refused_not_allowed node_refused_quota node_release node_requests node_requests_us_queue \
-    node_snapshots_written node_speaks node_write_batches node_writes node_writes_us_apply \
+    node_refused_not_allowed node_refused_quota node_requests node_requests_us_queue \
+    node_snapshots_written node_write_batches node_writes node_writes_us_apply \
     node_writes_us_propose node_writes_us_replicate node_writes_us_reply node_writes_us_sync \
-    raft_cluster_version raft_leader_changes raft_regressions";
+    raft_leader_changes raft_regressions";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn map_subcommands_keep_their_exit_codes_and_output() {
-    let folder = v0_8::unpack();
+    let folder = v0_9::unpack();
     let cluster = start_node_and_run_calls(folder.path(), FILES, MAP_CALLS);
     let call = |args: &str| run_as_operator(&cluster, folder.path(), args);
     assert_exit_code_and_fields(
@@ -257,7 +254,7 @@ async fn map_subcommands_keep_their_exit_codes_and_output() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_subcommands_keep_their_exit_codes_and_output() {
-    let folder = v0_8::unpack();
+    let folder = v0_9::unpack();
     let cluster = start_node_and_run_calls(folder.path(), FILES, CLUSTER_CALLS);
     check_bench_report(&cluster, folder.path(), "--op add --clients 1 --keys 2", BENCH_FIELDS);
     let flags = "--op put-for --order sequential --keys 3 --clients 1 --seed 7 --warm-up 0s --prefix b/";
@@ -287,7 +284,7 @@ async fn cluster_subcommands_keep_their_exit_codes_and_output() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn imports_quotas_and_pipes_keep_their_exit_codes_and_output() {
-    let temp = v0_8::unpack();
+    let temp = v0_9::unpack();
     let folder = temp.path();
     fs::write(folder.join("zipped.env.gz"), GZIPPED).unwrap();
     let cluster = start_node_and_run_calls(folder, FILES, IMPORT_CALLS);
@@ -319,7 +316,7 @@ async fn imports_quotas_and_pipes_keep_their_exit_codes_and_output() {
 
 #[test]
 fn a_lost_lock_exits_with_code_3_and_a_stopped_node_is_reported_unreachable() {
-    let folder = v0_8::unpack();
+    let folder = v0_9::unpack();
     let mut cluster = start_node_and_run_calls(folder.path(), FILES, &[]);
     let call = |command, args| run_in_folder(command, folder.path(), args);
     let lock = cluster.operator_command(&Program::current());

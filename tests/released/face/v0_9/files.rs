@@ -12,7 +12,7 @@ use support::{TIMEOUT, raftmap_command};
 
 use super::commands::{ExpectedCall, run_in_folder};
 use super::fixtures::v0_5::{BACKUP_OF_MEMORY, SHARED_CLOSED, SHARED_KILLED, oldest_table};
-use super::fixtures::{v0_4, v0_8};
+use super::fixtures::{v0_4, v0_9};
 use super::json::{assert_exit_code_and_fields, assert_json_fields};
 
 const OFFLINE_CALLS: &[ExpectedCall] = &[
@@ -32,6 +32,9 @@ const OFFLINE_CALLS: &[ExpectedCall] = &[
         5,
         "exit_code=5",
     ),
+    ("restore --from shared-killed shared.backup --dir saved", 2, "error$ exit_code=2 index# pairs#"),
+    ("restore --from shared.backup --dir saved --accept-lost-writes", 0, "index# pairs#"),
+    ("export --from shared-killed shared.backup --prefix color", 0, "pairs=1"),
     ("export --from memory.backup", 0, "pairs# index#"),
     (
         "log dump --dir members-memory/node-1",
@@ -130,7 +133,7 @@ const CALLS_WITHOUT_A_HOST: &[ExpectedCall] = &[
 
 #[test]
 fn file_subcommands_keep_their_exit_codes_and_output() {
-    let temp = v0_8::unpack();
+    let temp = v0_9::unpack();
     let folder = temp.path();
     let backup = fs::File::open(folder.join(BACKUP_OF_MEMORY)).unwrap();
     fs::write(folder.join("memory.backup.gz"), Command::new("gzip").stdin(backup).output().unwrap().stdout)
@@ -152,25 +155,25 @@ fn file_subcommands_keep_their_exit_codes_and_output() {
     let print = |args| String::from_utf8(run_in_folder(raftmap_command(&[]), folder, args).stdout).unwrap();
     assert!(print("log dump --json --dir members-memory/node-1").contains(r#""kind":"SPAN""#));
     let export = print("export --from memory.backup --prefix ttl/");
-    assert_json_fields("export", export.lines().next().unwrap(), "key=ttl/snapshot for_ms#");
+    assert_json_fields("export", export.lines().next().unwrap(), "key=ttl/snapshot for_ms# until_ms#");
 }
 
 #[test]
 fn calls_on_a_directory_keep_their_exit_codes_and_output_beside_a_host() {
-    let folder = v0_8::unpack();
+    let folder = v0_9::unpack();
     let _host = Map::open_with(folder.path().join(SHARED_CLOSED), OpenOptions::new().shared()).unwrap();
     check_calls_on(folder.path(), SHARED_CLOSED, &[CALLS_ON_A_DIRECTORY, CALLS_BESIDE_A_HOST].concat());
 }
 
 #[test]
 fn calls_on_a_directory_keep_their_exit_codes_and_output_after_its_host_was_killed() {
-    let folder = v0_8::unpack();
+    let folder = v0_9::unpack();
     check_calls_on(folder.path(), SHARED_KILLED, &[CALLS_ON_A_DIRECTORY, CALLS_WITHOUT_A_HOST].concat());
 }
 
 #[test]
 fn a_call_creates_no_map_and_is_refused_by_an_unshared_one() {
-    let folder = v0_8::unpack();
+    let folder = v0_9::unpack();
     check_calls_on(folder.path(), "typo", &[("put a b --timeout 2s", 2, "error$ exit_code=2")]);
     assert!(!folder.path().join("typo").exists());
 
@@ -180,15 +183,15 @@ fn a_call_creates_no_map_and_is_refused_by_an_unshared_one() {
 
 #[test]
 fn export_skips_a_missing_table_only_when_told_to() {
-    let temp = v0_8::unpack();
+    let temp = v0_9::unpack();
     let folder = temp.path();
     fs::remove_file(oldest_table(&folder.join(SHARED_KILLED))).unwrap();
 
     check_offline_call(folder, "export --from shared-killed", 1, "error$ exit_code=1");
-    let args = "export --from shared-killed --skip-damaged --prefix expiring/snapshot";
+    let args = "export --from shared-killed --skip-damaged --prefix ttl/tail";
     let ended = run_in_folder(raftmap_command(&[]), folder, args);
     assert_eq!(ended.status.code(), Some(1), "{ended:?}");
-    assert!(String::from_utf8_lossy(&ended.stdout).contains(r#""value":"short""#), "{ended:?}");
+    assert!(String::from_utf8_lossy(&ended.stdout).contains(r#""value":"long""#), "{ended:?}");
 }
 
 /// The tables of 0.4.0 are not compressed, so the place of a value is known.

@@ -1,6 +1,4 @@
 //! Every subcommand, flag and variable that the help texts show is still there.
-//!
-//! The exception is `serve --max-protocol`, whose removal has its step in the upgrade guide.
 
 use support::raftmap_command;
 
@@ -35,7 +33,7 @@ const SUBCOMMANDS: &[(&str, &str)] = &[
     (
         "import",
         "CLIENT --format --key-column --value-column --no-header --delimiter --lossy --empty-values \
-         --json-values --if-absent --partial --from-line --max-advance --dir",
+         --json-values --if-absent --overwrite --partial --from-line --max-advance --dir",
     ),
     ("init", "--peers --identity --timeout RAFTMAP_IDENTITY"),
     ("lock", "CLIENT --try --wait --ttl --at-least --dir"),
@@ -69,7 +67,7 @@ const SUBCOMMANDS: &[(&str, &str)] = &[
         "--id --dir --listen --identity --peers --join --advertise --replace --learner --no-lead --memory \
          --disk-quota --max-raft-state --http --log-format --redis --redis-tls --redis-password-file \
          --redis-prefix --redis-advertise --redis-no-scripts --heartbeat --election-min --election-max \
-         --startup-wait --limit-key --limit-value --session-ttl --no-repair --scrub-period",
+         --startup-wait --limit-key --limit-value --session-ttl --no-repair --scrub-period --allow-ephemeral-storage",
     ),
     ("status", "CLIENT --ready --dir"),
     (

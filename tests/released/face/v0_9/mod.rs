@@ -1,4 +1,4 @@
-//! Programs that follow the README, the manual and the examples of 0.8.0 (commit bbae28a8). No call here may be changed for a change
+//! Programs that follow the README, the manual and the examples of 0.9.0 (commit 05c8b44e). No call here may be changed for a change
 //! elsewhere: that change would break applications too.
 //!
 //! | file         | its job                                                                      |

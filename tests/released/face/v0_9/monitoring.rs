@@ -7,7 +7,7 @@ use support::{DEADLINE, TIMEOUT, eventually_blocking, raftmap_command};
 
 use super::commands::{run_as_operator, run_in_folder};
 use super::fixtures::v0_4::{ALONE, IN_TABLES};
-use super::fixtures::v0_8;
+use super::fixtures::{v0_8, v0_9};
 use super::http::request;
 use super::json::{assert_exit_code_and_fields, assert_json_fields};
 use super::resp::logged_address;
@@ -28,7 +28,7 @@ const SAMPLES: &str = r#"
     cluster_info{cluster_id= restore_epoch expects_peers starts_total last_index wrong_address{member="2"}
     disk_free_bytes disk_spare_bytes disk_needed_bytes memory_limit_bytes memory_resident_bytes tables
     table_bytes table_superseded_bytes table_memory_bytes{part="tree"} table_memory_bytes{part="cache"}
-    table_memory_bytes{part="ttls"} table_memory_limit_bytes{part="cache"}
+    table_memory_limit_bytes{part="cache"}
     cache_hits_total{block="data"} cache_hits_total{block="index"}
     cache_misses_total{block="data"} cache_misses_total{block="index"} cold_reads_total table_flushes_total
     table_merges_running table_merges_total table_merged_bytes_total merge_wait_seconds_total scrub_ratio
@@ -39,7 +39,7 @@ const SAMPLES: &str = r#"
 
 /// Of a node in `/status`, as in `status --json`.
 const NODE_FIELDS: &str = "\
-    id=1 ready not_ready seat=voter disk_short counters.node_release# no_lead=false disk_free_bytes# \
+    id=1 ready not_ready seat=voter disk_short no_lead=false disk_free_bytes# \
     disk_spare_bytes# memory.limit_bytes=16777216 memory.resident_bytes# transfers.sent_whole# \
     transfers.sent_changes# transfers.received_whole# transfers.received_changes# transfers.received_bytes# \
     tables.scrub_period_s=7200 tables.room_bytes# tables.room_needed_bytes# counters.map_room_bytes_now# \
@@ -48,7 +48,7 @@ const NODE_FIELDS: &str = "\
 
 /// The numbers in its `tables`.
 const TABLE_FIELDS: &str = "count bytes superseded_bytes transient_bytes full_merge_bytes tree_bytes cache_bytes \
-    cache_limit_bytes ttl_bytes ttl_limit_bytes cache_hits cache_misses index_hits index_misses cold_reads flushes merges_running \
+    cache_limit_bytes cache_hits cache_misses index_hits index_misses cold_reads flushes merges_running \
     merges merged_bytes writes_wait writes_waited_ms scrub_done_bytes scrub_total_bytes scrub_age_s scrub_passes scrubbed_bytes \
     damaged awaits_repair damage_found repairs";
 
@@ -57,7 +57,7 @@ const COUNTERS: &str = "map_awaits_repair_now map_cache_bytes_now map_cache_hits
     map_cold_reads map_damage_found map_damaged_now map_full_merge_bytes_now map_index_hits map_index_misses map_merged_bytes \
     map_merges_now map_repairs map_scrub_done_bytes_now map_scrub_elapsed_s_now map_scrub_passes map_scrub_period_s_now \
     map_scrub_total_bytes_now map_scrubbed_bytes map_superseded_bytes_now map_table_bytes_now map_table_merges map_tables_now \
-    map_tables_written map_transient_table_bytes_now map_tree_bytes_now map_ttl_bytes_now map_ttl_limit_bytes_now \
+    map_tables_written map_transient_table_bytes_now map_tree_bytes_now \
     map_writes_wait_now map_writes_waited_ms node_disk_free_bytes_now node_memory_bytes_now node_resident_bytes_now \
     node_snapshots_received_bytes node_snapshots_received_changes node_snapshots_received_whole node_snapshots_sent_changes \
     node_snapshots_sent_whole node_span_transactions node_turn_commits";
@@ -71,6 +71,7 @@ const CLUSTER_FIELDS: &str = "\
 /// The node is configured by variables.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_released_http_path_and_metric_is_served() {
+    // The copied directories of later releases would wait for node 3.
     let folder = v0_8::unpack();
     let mut cluster = IN_TABLES.cluster(folder.path());
     let mut serve = raftmap_command(&["serve", "--exit-with-stdin"]);
@@ -99,6 +100,7 @@ async fn every_released_http_path_and_metric_is_served() {
     let codes =
         [("GET", "/livez"), ("HEAD", "/"), ("GET", "/readyz"), ("GET", "/absent"), ("POST", "/status")];
     assert_eq!(codes.map(|(method, path)| code(method, path)), [200, 200, 503, 404, 405]);
+    assert_eq!(code("GET", "/readyz/cluster"), 503);
 
     // Node 1 must lead for some of the metrics.
     cluster.spawn_with(2, &["--no-lead"]);
@@ -133,7 +135,7 @@ async fn every_released_http_path_and_metric_is_served() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_waits_for_init_and_notifies_its_service_manager() {
-    let temp = v0_8::unpack();
+    let temp = v0_9::unpack();
     let (folder, socket) = (temp.path(), temp.path().join("notify"));
     let manager = UnixDatagram::bind(&socket).unwrap();
     manager.set_read_timeout(Some(DEADLINE)).unwrap();
@@ -183,7 +185,7 @@ fn a_node_feeds_the_watchdog_of_a_service_manager_at_an_abstract_socket() {
     use std::os::linux::net::SocketAddrExt;
     use std::os::unix::net::SocketAddr;
 
-    let folder = v0_8::unpack();
+    let folder = v0_9::unpack();
     // The folder's name is unique.
     let name = folder.path().display().to_string();
     let manager = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::fixtures::v0_8;
+use super::fixtures::v0_9;
 use super::resp::play_redis_script;
 
 /// Dates are in the year 2200, or long past.
@@ -187,7 +187,7 @@ const SERVER_AND_LUA: &str = "
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_on_strings_reply_as_before() {
-    let folder = v0_8::unpack();
+    let folder = v0_9::unpack();
     let password = folder.path().join("password");
     fs::write(&password, "secret\n").unwrap();
     // The empty prefix is the upgrade step for `FLUSHDB`.
@@ -197,7 +197,7 @@ async fn the_commands_on_strings_reply_as_before() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn databases_sentinel_and_lua_reply_as_before() {
-    let folder = v0_8::unpack();
+    let folder = v0_9::unpack();
     let flags = ["--redis-prefix", "zero/,one/", "--redis-advertise", "localhost:7005"];
     let (cluster, _data) = play_redis_script(folder.path(), &flags, SERVER_AND_LUA).await;
     let found = cluster.clerk().get_many(["zero/a", "one/a"]).await.unwrap().1;
@@ -206,7 +206,7 @@ async fn databases_sentinel_and_lua_reply_as_before() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn redis_scripts_can_be_turned_off() {
-    let folder = v0_8::unpack();
+    let folder = v0_9::unpack();
     play_redis_script(
         folder.path(),
         &["--redis-no-scripts"],

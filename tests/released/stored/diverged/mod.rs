@@ -13,6 +13,6 @@ use super::fixtures::diverged::{Diverged, Tail};
 /// suite `upgrades` opens all clusters with each majority.
 #[test]
 fn the_old_leader_and_the_lagging_member_serve_everything() {
-    let fixtures = [(1, Tail::Writes), (1, Tail::Raise { to: 6 }), (4, Tail::Writes), (2, Tail::Joint)];
+    let fixtures = [(1, Tail::Writes), (1, Tail::Raise { to: 6 }), (4, Tail::Writes), (7, Tail::Joint)];
     open_each(&fixtures.map(|(version, tail)| Diverged { version, tail }), Majority::LeaderAndLagging);
 }

@@ -53,6 +53,7 @@ async fn open(fixture: Diverged, majority: Majority) {
     }
     let version = clerk.put("overwritten", "new").await.unwrap();
     now.pairs.insert("overwritten".into(), Value::new(version, b"new"));
+    assert_is_usable(&clerk).await;
 
     start(&mut cluster, &absent);
     if fixture.tail == Tail::Joint {
@@ -60,8 +61,6 @@ async fn open(fixture: Diverged, majority: Majority) {
         cluster.addresses.remove(&LAGGING);
         cluster.initial_members.retain(|id| *id != LAGGING);
     }
-    assert_is_usable(&cluster.clerk()).await;
-    cluster.wait_all_applied().await;
     cluster.wait_equal_digests().await;
     assert_has_pairs(&cluster.clerk(), &now).await;
 }

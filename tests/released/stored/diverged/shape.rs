@@ -9,7 +9,7 @@ use raftmap::storage::snapshot::SnapshotFileReader;
 use raftmap::storage::types::{Entry, Index};
 
 use super::super::fixtures::diverged::{Diverged, FOLLOWER, JOINER, LAGGING, LEADER, Tail, UNACKNOWLEDGED};
-use super::super::shapes::has_tables;
+use super::super::shapes::{cluster_version_in, has_tables};
 
 /// What a stopped member has on its disk.
 struct Log {
@@ -22,6 +22,7 @@ struct Log {
     entries: Vec<Entry>,
     /// Its newest configuration. `None` at cluster version 1.
     configuration: Option<Configuration>,
+    version: u32,
 }
 
 impl Log {
@@ -39,11 +40,8 @@ impl Log {
         let in_log = entries.iter().rfind(|entry| entry.payload[0] == CONFIGURATION);
         let newest = in_log.map_or(in_snapshot, |entry| entry.payload.clone());
         let configuration = (!newest.is_empty()).then(|| Configuration::decode(&newest).unwrap());
-        Self { first, last, snapshot, entries, configuration }
-    }
-
-    fn version(&self) -> u32 {
-        self.configuration.as_ref().map_or(1, |configuration| configuration.cluster_version.0)
+        let version = if newest.is_empty() { 1 } else { cluster_version_in(&newest) };
+        Self { first, last, snapshot, entries, configuration, version }
     }
 
     fn is_joint(&self) -> bool {
@@ -57,7 +55,7 @@ impl Log {
 
 #[test]
 fn each_cluster_has_a_member_behind_the_snapshots_and_a_leader_with_a_tail_of_its_own() {
-    for fixture in (1..=6).flat_map(Diverged::all_at) {
+    for fixture in (1..=7).flat_map(Diverged::all_at) {
         let (folder, written) = (fixture.unpack(), fixture.contents());
         let cluster = fixture.cluster(folder.path());
         let [leader, follower, lagging] =
@@ -74,7 +72,7 @@ fn each_cluster_has_a_member_behind_the_snapshots_and_a_leader_with_a_tail_of_it
         }
 
         let leaders_version = if let Tail::Raise { to } = fixture.tail { to } else { fixture.version };
-        let versions = [&leader, &follower, &lagging].map(Log::version);
+        let versions = [&leader, &follower, &lagging].map(|log| log.version);
         assert_eq!(versions, [leaders_version, fixture.version, fixture.version], "{fixture:?}");
         let joints = [&leader, &follower, &lagging].map(Log::is_joint);
         assert_eq!(joints, [fixture.tail == Tail::Joint, false, false], "{fixture:?}");

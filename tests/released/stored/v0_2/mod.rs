@@ -68,7 +68,7 @@ async fn the_released_export_file_is_imported() {
 async fn check_restore(folder: &Path, sources: impl IntoIterator<Item = PathBuf>) {
     let mut cluster = ALONE.cluster(folder);
     let restored = restore(&cluster, sources);
-    start_all(&mut cluster, &Program::current(), &[]).await;
+    found(&mut cluster, &Program::current(), &[]);
     let mut now =
         wait_for_expiries(&cluster.clerk(), &v0_2::contents(), restored["index"].as_u64().unwrap()).await;
     assert_has_contents(&cluster, &now).await;

@@ -104,7 +104,7 @@ async fn check_restore(folder: &Path, sources: impl IntoIterator<Item = PathBuf>
     let (mut cluster, mut now) = (ALONE.cluster(folder), v0_3::contents());
     let restored = restore(&cluster, sources);
     assert_eq!(restored["sources"][0]["cluster_id"].as_str(), now.cluster_id.as_deref(), "{restored}");
-    start_all(&mut cluster, &Program::current(), &[]).await;
+    found(&mut cluster, &Program::current(), &[]);
     assert_has_contents(&cluster, &now).await;
     write_more(&cluster.clerk(), &mut now, 0).await;
 }

@@ -12,6 +12,7 @@ use raftmap::storage::{DumpLine, SegmentRole, VerifiedLogFile};
 
 use super::super::fixtures::contents::Contents;
 use super::super::fixtures::v0_3::{self, LEARNER, MEMBERS, PRIVATE_MAP_DIR, VOTERS};
+use super::super::shapes::cluster_version_in;
 
 #[test]
 fn the_fixture_of_each_member_has_spans_in_a_recycled_segment_a_quota_and_a_learner() {
@@ -50,7 +51,7 @@ fn the_fixture_of_each_member_has_spans_in_a_recycled_segment_a_quota_and_a_lear
         let payloads = [snapshot.roster(), &log.kept().last().unwrap().payload];
         for (payload, quota) in payloads.into_iter().zip([32 << 20, 64 << 20]) {
             let configuration = Configuration::decode(payload).unwrap();
-            assert_eq!((configuration.cluster_version.0, configuration.quota), (3, Some(quota)), "node {id}");
+            assert_eq!((cluster_version_in(payload), configuration.quota), (3, Some(quota)), "node {id}");
             assert!(configuration.voters().map(|voter| voter.id.0).eq(VOTERS), "node {id}");
             let learner = configuration.member(NodeId(LEARNER)).unwrap();
             assert_eq!(learner.disk.to_string(), written.learners[&LEARNER], "node {id}");

@@ -1,5 +1,5 @@
 //! The files of 0.8.0, opened by this build: clusters under a secret and shared maps, in memory and in tables, the backups, the
-//! export and the tokens. `make.rs` says how they were written, and `shape` checks what is in them.
+//! export and the tokens. `shape` checks what is in them.
 
 mod shape;
 
