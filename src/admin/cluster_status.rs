@@ -309,6 +309,7 @@ pub fn bootstrap_state_labels(state: BootstrapState) -> (&'static str, Option<&'
             Some("was bootstrapped by raftmap init, and waits until all initial members vote"),
         ),
         BootstrapState::HasLog => ("has_log", None),
+        BootstrapState::Restored => ("restored", Some("was restored, and waits for raftmap init")),
     }
 }
 

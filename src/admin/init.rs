@@ -1,4 +1,4 @@
-//! `init`: bootstraps a cluster on nodes with empty data directories.
+//! `init`: bootstraps a cluster on nodes with empty data directories, or founds a restored one.
 //!
 //! A member never creates a cluster by itself, so that it cannot create a second cluster after losing its data. It
 //! waits until `init` is called with the list of initial members. `init` repeats these steps until the cluster serves
@@ -7,13 +7,14 @@
 //! 1. It asks every listed node how far it is on its way into a cluster.
 //! 2. [`init_plan`] derives the next step from the answers.
 //! 3. If all nodes are empty, [`init_addresses`] checks the addresses that they were configured with. The node with the
-//!    lowest id is then asked to bootstrap. That node starts as the only voter, and adds the others.
+//!    lowest id is then asked to bootstrap. That node starts as the only voter, and adds the others. If some nodes
+//!    were restored, [`init_restored`](super::init_restored) chooses that node instead.
 //! 4. If a cluster exists, `init` tries a read, and returns if the read succeeds.
 //!
 //! Every step starts from a fresh poll, which is why a call may be repeated or cancelled. This module does the I/O, and
-//! the two modules above make the decisions.
+//! the modules above make the decisions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -23,13 +24,16 @@ use tokio::time::Instant;
 
 use super::init_addresses::{self, ReportedAddresses};
 use super::init_plan::{self, InitStep, InspectedNode};
+use super::init_restored::RestorePlan;
 use super::init_routes::{InitRoutes, Routed};
 use crate::clerk::connection::link::Connector;
 use crate::clerk::error::{Error, chain};
 use crate::clerk::{Clerk, ConnectError, ConnectOptions};
 use crate::wire::addresses::NodeAddresses;
 use crate::wire::client::{RequestBody, ResponseBody};
-use crate::wire::cluster::{ClusterInitRequest, ClusterUuid};
+use crate::wire::cluster::{
+    ClusterInfo, ClusterInitRequest, ClusterUuid, InitialMember, RestoredCopyRequest,
+};
 use crate::wire::members::{Address, MEMBERS_MAX};
 use crate::wire::roster::RosterReport;
 
@@ -45,6 +49,9 @@ const WAITED_PER_REQUEST_TIMEOUT: u32 = 4;
 /// How long a node may take to respond to the bootstrap request. This is longer than for other requests, because only
 /// that response shows that this call created the cluster.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a member of the old cluster has to show that it still runs, before a restored cluster takes its place.
+const OLD_MEMBER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The pause between two polls of the nodes.
 const INIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -97,6 +104,13 @@ pub enum InitError {
 /// - Any two listed nodes listen in a common address family.
 /// - Every listed node is empty, and has heard of no cluster.
 /// - The list includes the lowest id among the nodes that wait at the peer or join addresses of the listed nodes.
+///
+/// If a listed node was [restored](crate::restore), the cluster begins with its data and its limits. Of several such nodes, the one
+/// with the newest sources is chosen. The last two conditions are then replaced by these:
+///
+/// - Every listed node is empty or restored, and all sources are of one cluster.
+/// - Neither a cluster nor an unlisted restored node answers at the nodes' peer or join addresses, or at the addresses of the
+///   sources' members. Each peer or join address of the chosen node answers.
 ///
 /// An existing cluster is left unchanged. The call may therefore be repeated, run concurrently, or cancelled.
 ///
@@ -261,10 +275,8 @@ impl ClusterInitRun<'_> {
     ) -> Result<Option<ClusterUuid>, InitError> {
         let nodes = self.request_cluster_infos(members).await?;
         match init_plan::next_init_step(&nodes)? {
-            InitStep::Bootstrap(init) => match self.check_node_addresses(&init).await? {
-                Some(why) => self.waits_for = why,
-                None => self.bootstrap(init).await?,
-            },
+            InitStep::Bootstrap(init) => self.bootstrap(init).await?,
+            InitStep::Restore(plan) => self.found_restored(plan).await?,
             InitStep::AwaitRead(cluster_id, addresses) => {
                 self.has_begun = true;
                 self.waits_for = format!(
@@ -308,24 +320,61 @@ impl ClusterInitRun<'_> {
         Ok(!depends_on_first_member)
     }
 
-    /// Asks the member with the lowest id to bootstrap the cluster. Fails only if the client is not allowed to ask.
-    /// After any other failure, the next poll shows what happened.
+    /// Asks the member with the lowest id to bootstrap the cluster, if the addresses are right.
     async fn bootstrap(&mut self, init: ClusterInitRequest) -> Result<(), InitError> {
+        let Some(reported) = self.request_all_addresses(&init).await? else { return Ok(()) };
+        let unlisted = init_addresses::unlisted_addresses_to_dial(&init, &reported);
+        let found = self.find_nodes_at(unlisted, INIT_REQUEST_TIMEOUT).await;
+        if let Some(why) = init_addresses::check_reported_addresses(&init, &reported, &found)? {
+            self.waits_for = why;
+            return Ok(());
+        }
+
         let Some(first) = init.members.first().cloned() else { return Ok(()) };
+        self.created |= self.send_decision(&first, "bootstrap", RequestBody::Init(init)).await?;
+        Ok(())
+    }
 
+    /// Sends the requests of `plan`, if the addresses are right.
+    async fn found_restored(&mut self, plan: RestorePlan) -> Result<(), InitError> {
+        let Some(reported) = self.request_all_addresses(&plan.init).await? else { return Ok(()) };
+        let timeout = self.request_timeout.max(OLD_MEMBER_TIMEOUT);
+        let found = self.find_nodes_at(plan.addresses_to_dial(&reported), timeout).await;
+        if let Some(why) = plan.check_addresses(&reported, &found)? {
+            self.waits_for = why;
+            return Ok(());
+        }
+
+        for (member, request) in plan.requests {
+            let founds = matches!(request, RestoredCopyRequest::Found(_));
+            let action =
+                if founds { "found the restored cluster" } else { "set its copy aside and start again" };
+            let is_granted = self.send_decision(&member, action, RequestBody::InitRestored(request)).await?;
+            self.created |= founds && is_granted;
+        }
+        Ok(())
+    }
+
+    /// Sends `member` the `request` to take an `action`, and returns whether it has confirmed that. Fails only if the client
+    /// is not allowed to ask. After any other failure, the next poll shows what happened.
+    async fn send_decision(
+        &mut self,
+        member: &InitialMember,
+        action: &str,
+        request: RequestBody,
+    ) -> Result<bool, InitError> {
         self.has_begun = true;
-        self.waits_for = format!("waiting for node {} to bootstrap", first.incarnation.id);
+        self.waits_for = format!("waiting for node {} to {action}", member.incarnation.id);
 
-        let request = RequestBody::Init(init);
-        match self.routes.request(self.route_to(&first.address), BOOTSTRAP_TIMEOUT, request).await {
-            Some(Ok(_granted)) => self.created = true,
+        match self.routes.request(self.route_to(&member.address), BOOTSTRAP_TIMEOUT, request).await {
+            Some(Ok(_granted)) => return Ok(true),
             Some(Err(error @ Error::NotAllowed)) => return Err(InitError::Refused(chain(&error))),
             // A concurrent call may have bootstrapped first: the next poll shows that.
             Some(Err(error)) => self.waits_for = format!("{} ({})", self.waits_for, chain(&error)),
             None => {}
         }
 
-        Ok(())
+        Ok(false)
     }
 
     /// Returns the address at which the node that is listed at `listed` has answered.
@@ -365,17 +414,20 @@ impl ClusterInitRun<'_> {
         Ok(nodes)
     }
 
-    /// Checks the addresses that the members listen on, advertise and join at. Returns `None` if `init` may bootstrap,
-    /// and otherwise a reason to wait.
-    async fn check_node_addresses(&self, init: &ClusterInitRequest) -> Result<Option<String>, InitError> {
-        // Ask each member which addresses it was configured with, and whom it reaches.
+    /// Asks each member which addresses it was configured with, and checks that the members can reach each other. Returns
+    /// `None` if the call must wait, and notes for what.
+    async fn request_all_addresses(
+        &mut self,
+        init: &ClusterInitRequest,
+    ) -> Result<Option<ReportedAddresses>, InitError> {
         let mut reported = ReportedAddresses::new();
         let mut rosters = BTreeMap::new();
         for member in &init.members {
             let id = member.incarnation.id.0;
             let Some((addresses, roster)) = self.request_addresses(self.route_to(&member.address)).await
             else {
-                return Ok(Some(format!("node {id} does not answer at {}", member.address)));
+                self.waits_for = format!("node {id} does not answer at {}", member.address);
+                return Ok(None);
             };
             reported.insert(id, addresses);
             rosters.insert(id, roster);
@@ -385,23 +437,30 @@ impl ClusterInitRun<'_> {
         init_addresses::add_confirmations(&mut reported, &rosters);
         for member in init.members.iter().filter(|member| self.detours.contains_key(&member.address)) {
             if let Some(why) = init_addresses::check_silent_address(init, member, &reported) {
-                return Ok(Some(why));
+                self.waits_for = why;
+                return Ok(None);
             }
         }
+        Ok(Some(reported))
+    }
 
-        // Find out who answers at those that are not in the member list.
+    /// Asks the nodes at all `addresses` at once for their clusters, and returns the answers that arrive within `timeout`.
+    async fn find_nodes_at(
+        &self,
+        addresses: BTreeSet<Address>,
+        timeout: Duration,
+    ) -> BTreeMap<Address, ClusterInfo> {
         let mut asking = tokio::task::JoinSet::new();
-        for address in init_addresses::unlisted_addresses_to_dial(init, &reported) {
+        for address in addresses {
             let routes = self.routes.clone();
             asking.spawn(async move {
-                let answer = routes.request(&address, INIT_REQUEST_TIMEOUT, RequestBody::ClusterInfo).await;
+                let answer = routes.request(&address, timeout, RequestBody::ClusterInfo).await;
                 let Some(Ok(ResponseBody::ClusterInfo(info))) = answer else { return None };
                 Some((address, info))
             });
         }
 
-        let found: BTreeMap<_, _> = asking.join_all().await.into_iter().flatten().collect();
-        init_addresses::check_reported_addresses(init, &reported, &found)
+        asking.join_all().await.into_iter().flatten().collect()
     }
 
     /// Asks `node` for the addresses that it was configured with, and whom it reaches. Returns `None` without an answer.

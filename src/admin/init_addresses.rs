@@ -95,18 +95,42 @@ pub fn check_reported_addresses(
     reported: &ReportedAddresses,
     found: &BTreeMap<Address, ClusterInfo>,
 ) -> Result<Option<String>, InitError> {
+    let mut waits_for = check_advertised_addresses(init, reported, found)?;
+    for address in reported.values().flat_map(|node| &node.join) {
+        let Some(other) = found.get(address) else { continue };
+        waits_for = waits_for.or(check_unlisted_node(init, address, other)?);
+    }
+    Ok(waits_for)
+}
+
+/// Applies rule 1 to all listed nodes.
+pub(super) fn check_advertised_addresses(
+    init: &ClusterInitRequest,
+    reported: &ReportedAddresses,
+    found: &BTreeMap<Address, ClusterInfo>,
+) -> Result<Option<String>, InitError> {
     let mut waits_for = None;
     for member in &init.members {
         let Some(addresses) = reported.get(&member.incarnation.id.0) else { continue };
-
         waits_for = waits_for.or(check_advertised_address(init, member, addresses, found)?);
-        for address in &addresses.join {
-            let Some(other) = found.get(address) else { continue };
-            waits_for = waits_for.or(check_unlisted_node(init, address, other)?);
-        }
     }
-
     Ok(waits_for)
+}
+
+/// Fails if the node `other`, which answered at `address`, holds a restored copy and is not listed.
+pub(super) fn check_not_an_unlisted_copy(
+    init: &ClusterInitRequest,
+    address: &Address,
+    other: &ClusterInfo,
+) -> Result<(), InitError> {
+    if other.restored.is_none() || init.members.iter().any(|member| member.incarnation.disk == other.disk) {
+        return Ok(());
+    }
+    Err(InitError::Refused(format!(
+        "node {} at {address} was restored, and is not listed, so the cluster would lack its data: list it, or start it \
+         with a new data directory",
+        other.node
+    )))
 }
 
 /// Checks that `member` answers at the address that it advertises. Returns a reason to wait if nobody answers there,
@@ -182,6 +206,7 @@ fn check_unlisted_node(
              list it, or stop it"
         ))),
         BootstrapState::AwaitsInit | BootstrapState::AwaitsPeers => Ok(None),
+        BootstrapState::Restored => check_not_an_unlisted_copy(init, address, other).map(|()| None),
         BootstrapState::AwaitsLeader | BootstrapState::Initializing | BootstrapState::HasLog => {
             Ok(Some(format!(
                 "node {id} at {address}, a `NodeOptions::join` address of the listed nodes, knows of a cluster: they join that one"
@@ -231,7 +256,15 @@ mod tests {
             let disk = DiskId([disk; 16]);
             (
                 address("other:1"),
-                ClusterInfo { node, disk, cluster_id: None, state, advises_join: false, is_learner: false },
+                ClusterInfo {
+                    node,
+                    disk,
+                    cluster_id: None,
+                    state,
+                    advises_join: false,
+                    is_learner: false,
+                    restored: None,
+                },
             )
         };
         match check_reported_addresses(&init, &reported, &at_other.map(info).into_iter().collect()) {

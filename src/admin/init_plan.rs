@@ -3,7 +3,7 @@
 //! `init` polls every listed node for its [`BootstrapState`] and its cluster id, and passes the answers to
 //! [`next_init_step`]. The danger is to create a second cluster beside one that exists. So any sign of a cluster makes
 //! `init` wait for that cluster, and it bootstraps only if every listed node answers, is empty, and has heard of no
-//! cluster.
+//! cluster. If a node was restored, [`init_restored`] decides instead.
 //!
 //! The module does no I/O, so the simulator runs it too.
 
@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use raftmap_storage::types::NodeId;
 
 use super::InitError;
+use super::init_restored::{self, RestorePlan};
 use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterInitRequest, ClusterUuid, InitialMember};
 use crate::wire::members::{Address, Incarnation};
 
@@ -23,6 +24,8 @@ pub type InspectedNode = (Address, Result<ClusterInfo, String>);
 pub enum InitStep {
     /// Send this request to the first member that it lists, then poll again.
     Bootstrap(ClusterInitRequest),
+    /// Some nodes were restored. Check the addresses of this plan, send its requests, and poll again.
+    Restore(RestorePlan),
     /// The cluster with this id exists on the nodes at these addresses. `init` is done once that cluster serves a read.
     AwaitRead(ClusterUuid, Vec<Address>),
     /// A cluster exists but does not serve yet. The text says what it waits for. Poll again.
@@ -53,6 +56,8 @@ pub fn next_init_step(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, 
         }
     }
     check_node_ids(&answers)?;
+    let infos = Vec::from_iter(answers.iter().map(|answer| answer.info));
+    init_restored::check_no_cluster_is_listed(&infos)?;
     let cluster_id = agreed_cluster_id(&answers)?;
 
     // If a cluster exists or is being created, wait for it.
@@ -60,19 +65,8 @@ pub fn next_init_step(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, 
         return Ok(step);
     }
 
-    // No node that answered has a log. Each must also be waiting for `init`, and know of no cluster.
+    // No node that answered is in a cluster.
     check_start_options(&answers)?;
-    if let Some(id) = first_in_state(&answers, BootstrapState::AwaitsLeader) {
-        // A silent node may have that cluster's log, perhaps from this very run of `init`.
-        if let Some((silent, (address, Err(why)))) = nodes.iter().find(|(_, (_, response))| response.is_err())
-        {
-            return Ok(InitStep::AwaitNodes(describe_missing_response(*silent, address, why)));
-        }
-        return Ok(InitStep::AwaitNodes(format!(
-            "node {id} is empty, and has heard of a cluster: start that cluster's members; to bootstrap a new one instead, stop all \
-             nodes and give each a new data directory"
-        )));
-    }
 
     // Every node must respond: an unreachable node may hold the only remaining log.
     let mut members = Vec::new();
@@ -85,7 +79,19 @@ pub fn next_init_step(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, 
             Err(why) => return Ok(InitStep::AwaitNodes(describe_missing_response(*id, address, why))),
         }
     }
-    Ok(InitStep::Bootstrap(ClusterInitRequest { members }))
+    let init = ClusterInitRequest { members };
+
+    // An empty node may have heard of the cluster that was lost, or have set its own copy aside.
+    if let Some(plan) = RestorePlan::new(&init, &infos)? {
+        return Ok(InitStep::Restore(plan));
+    }
+    if let Some(id) = first_in_state(&answers, BootstrapState::AwaitsLeader) {
+        return Ok(InitStep::AwaitNodes(format!(
+            "node {id} is empty, and has heard of a cluster: start that cluster's members; to bootstrap a new one instead, stop all \
+             nodes and give each a new data directory"
+        )));
+    }
+    Ok(InitStep::Bootstrap(init))
 }
 
 /// Checks that each address leads to the node that it is listed for.
@@ -185,6 +191,7 @@ mod tests {
                     state,
                     advises_join: false,
                     is_learner: node == 4,
+                    restored: None,
                 }
             });
             (node, (format!("n{node}:1").parse().unwrap(), info.ok_or_else(|| "silence".into())))

@@ -22,6 +22,8 @@ mod init;
 pub mod init_addresses;
 #[doc(hidden)]
 pub mod init_plan;
+#[doc(hidden)]
+pub mod init_restored;
 mod init_routes;
 #[doc(hidden)]
 pub mod printable;

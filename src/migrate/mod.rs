@@ -8,7 +8,8 @@
 //! 3. Convert [`clock`], [`peers`] and [`ttls`]. Each replaces one file in one step, and skips a file that is converted.
 //! 4. Remove the note from `NODE`.
 //!
-//! So a crash leaves either the old directory, or one whose next open repeats steps 3 and 4.
+//! So a crash leaves either the old directory, or one whose next open repeats steps 3 and 4. [`lineage`] needs the map's limits and
+//! its configuration, so the open calls it later.
 //!
 //! A restore must not change its sources, and reads their old files through the same modules. The writes of a read-only open stay
 //! in memory.
@@ -17,6 +18,7 @@
 //! entry in the log, such as the one that gives [static voters](crate::raft::membership::static_voters) their disk ids.
 
 pub(crate) mod clock;
+pub(crate) mod lineage;
 mod peers;
 mod small_files;
 pub(crate) mod ttls;

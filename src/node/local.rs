@@ -15,12 +15,14 @@ use std::time::Duration;
 
 use raftmap_process::without_forks;
 
+use crate::admin::InitError;
 use crate::admin::init_plan::{InitStep, next_init_step};
 use crate::node::{Monitor, Node};
 use crate::replica::stop::chain;
 use crate::server::StartError;
 use crate::server::config::NodeConfig;
 use crate::wire::client::{RequestBody, ResponseBody};
+use crate::wire::cluster::RestoredCopyRequest;
 
 /// How long [`local_cluster`] waits for each node to serve.
 pub(crate) const LOCAL_CLUSTER_READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,8 +45,12 @@ pub async fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Node
     Ok(cluster)
 }
 
-/// Bootstraps a cluster of `nodes` if all of them are empty. This is `init` without the network, and so needs no
-/// certificate.
+/// The error message for a local cluster in which more than one directory was restored.
+const SEVERAL_RESTORED: &str =
+    "several directories of this local cluster were restored: restore only one, and leave the others empty";
+
+/// Founds a cluster of `nodes` if all of them are empty, or one was restored. This is `init` without the network, and so needs
+/// no certificate.
 pub(crate) async fn init_in_process(nodes: Vec<Monitor>) -> Result<(), StartError> {
     let mut inspected = BTreeMap::new();
     for node in &nodes {
@@ -55,11 +61,19 @@ pub(crate) async fn init_in_process(nodes: Vec<Monitor>) -> Result<(), StartErro
         }
     }
 
-    // The nodes are in the order of their ids, and the first one bootstraps.
-    if let InitStep::Bootstrap(init) = next_init_step(&inspected).map_err(not_ready_error)?
-        && let Some(first) = nodes.first()
-    {
-        first.request(RequestBody::Init(init)).await.map_err(not_ready_error)?;
+    // The nodes are in the order of their ids, from 1 on. They have new addresses, which no other cluster knows.
+    let (id, request) = match next_init_step(&inspected).map_err(not_ready_error)? {
+        InitStep::Bootstrap(init) => (1, RequestBody::Init(init)),
+        InitStep::Restore(mut plan) => match plan.requests.pop() {
+            Some((_, request @ RestoredCopyRequest::Found(_))) => {
+                (plan.founder, RequestBody::InitRestored(request))
+            }
+            Some(_) | None => return Err(not_ready_error(InitError::Refused(SEVERAL_RESTORED.into()))),
+        },
+        InitStep::AwaitRead(..) | InitStep::AwaitCluster(_) | InitStep::AwaitNodes(_) => return Ok(()),
+    };
+    if let Some((_, node)) = (1..).zip(&nodes).find(|(own, _)| *own == id) {
+        node.request(request).await.map_err(not_ready_error)?;
     }
     Ok(())
 }

@@ -73,6 +73,8 @@ impl Node {
     /// For a node from [`start`](Self::start), the members are its [peers](NodeConfig::peers). A node that lists no other
     /// node becomes a cluster of one.
     ///
+    /// The call also founds a [restored](crate::restore) cluster.
+    ///
     /// An existing cluster is left unchanged, so the call may be repeated. Still, do not make it at every start: if all members
     /// ever start without their volumes, it would begin a second, empty cluster.
     ///

@@ -33,8 +33,6 @@ impl Node {
     /// The start may have to wait:
     ///
     /// - If the address or the directory is still in use, it waits up to ten seconds for each.
-    /// - A [restored](crate::restore) sole voter asks its other addresses for up to five seconds, and joins a restored
-    ///   node that outranks it.
     ///
     /// Relative paths start at the current directory of the moment of this call. The node stays in the directory that it has opened,
     /// whatever becomes of the path.

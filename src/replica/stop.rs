@@ -55,8 +55,8 @@ pub enum StopReason {
     /// The node was started before this process forked, and runs only in the parent. Start nodes after the fork.
     #[error("this map belongs to the parent of this forked process: open or connect it after the fork")]
     Forked,
-    /// The node was restored from a backup and has no writes of its own, while another restored node carries on the
-    /// cluster. Restart the node: it sets its copy aside, and joins the other node's cluster.
+    /// The node was restored from a backup, and `init` founds the cluster on another restored node. Restart the node: it
+    /// sets its copy aside, and joins that cluster.
     #[error("{0}")]
     GaveWay(String),
     /// The map that the node has replayed from its log does not fit into its memory. Start the node with more memory.

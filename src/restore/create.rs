@@ -4,10 +4,9 @@
 //! cluster. The order of the steps prevents that:
 //!
 //! 1. Put a marker file into the directory, and create an empty log.
-//! 2. Write the state files `CLUSTER`, with a new random cluster id, and `LINEAGE`, which records what was restored. A
-//!    node that has `CLUSTER` never bootstraps, so the marker can then be removed.
+//! 2. Write the state files `CLUSTER`, with a new random cluster id, and `RAFTMAP-RESTORED`, which records what was restored.
 //! 3. Write the map as a snapshot, with a configuration in which this node is the only voter. The pairs go to a table
-//!    instead if the node would keep them there.
+//!    instead if the node would keep them there. Then remove the marker. A node also refuses an empty log beside the record.
 //! 4. Record the snapshot in the log, and sync. Only this step makes the directory valid.
 //!
 //! For example, if the sources end at index 500 and have seen term 7, the new log starts at index 500 + 2^32 in term 8.
@@ -32,9 +31,9 @@ use super::{Found, RestoreError, Restored};
 use crate::kv::{LeaseKind, SnapshotChunks, StateMachine};
 use crate::migrate;
 use crate::raft::entry::CONFIGURATION;
-use crate::raft::membership::configuration::{ClusterUuid, Configuration, Member, Role};
+use crate::raft::membership::configuration::{ClusterUuid, Configuration, MEMBERS_MAX, Member, Role};
 use crate::replica::membership::files::{ClusterRecord, StateFileError, StateFileWrite};
-use crate::replica::membership::lineage::RestoreLineage;
+use crate::replica::membership::restored::{RestoreRecord, RestoreStage};
 use crate::replica::sizes;
 use crate::replica::stop::chain;
 use crate::replica::tables::QuickOpenLimits;
@@ -47,6 +46,7 @@ use crate::server::io::snapshot::tables::TableConverter;
 use crate::server::io::state_files::StateFiles;
 use crate::server::start::open;
 use crate::server::start::sizes::FIRST_SEGMENT_BYTES;
+use crate::wire::cluster::RestoredCopy;
 
 /// The number of log indexes that the new cluster skips. Key versions and session ids are log indexes. The lost members
 /// may have assigned further indexes after the end of the sources, and those must never be reused.
@@ -70,7 +70,9 @@ fn first_index_by_clock(now_ms: u64, source_era: u32) -> Option<Index> {
 impl<F: Fs> Found<F> {
     /// Creates the data directory of `target` from the recovered state.
     pub(super) fn create(self, target: &Target) -> Result<Restored, RestoreError> {
-        if let Some(Ok(first)) = self.losses().next() {
+        let first_loss = self.losses().next();
+        let is_complete = first_loss.is_none();
+        if let Some(Ok(first)) = first_loss {
             tracing::warn!(%first, "damage has left some keys in doubt");
         }
 
@@ -80,17 +82,19 @@ impl<F: Fs> Found<F> {
 
         // A pinned directory also notices if another writer takes over during a pause of this process.
         match fs.pinned_to(dir) {
-            Some(pinned) => Self::write_directory(state, pinned, dir, target),
-            None => Self::write_directory(state, fs, dir, target),
+            Some(pinned) => Self::write_directory(state, pinned, dir, target, is_complete),
+            None => Self::write_directory(state, fs, dir, target, is_complete),
         }
     }
 
-    /// Takes the steps that the module's documentation lists, in `dir` on the file system `fs`.
+    /// Takes the steps that the module's documentation lists, in `dir` on the file system `fs`. `is_complete` is whether
+    /// damage has cost nothing.
     fn write_directory(
         state: RecoveredState<F>,
         fs: impl Fs,
         dir: &Path,
         target: &Target,
+        is_complete: bool,
     ) -> Result<Restored, RestoreError> {
         let config = &target.config;
         let node = NodeId(config.id);
@@ -104,7 +108,7 @@ impl<F: Fs> Found<F> {
 
         // Step 1: create an empty log, and refuse a directory that already has a log.
         let failed = |source| OpenError::Io { op: "begin the restore in", path: dir.into(), source };
-        mark_unless_used(&fs, dir).map_err(failed)?;
+        let is_marked = mark_unless_used(&fs, dir).map_err(failed)?;
         let (mut wal, recovered, _) =
             match raftmap_storage::open_keeping(fs.clone(), dir, identity, log_options, CONFIGURATION) {
                 Err(OpenError::WrongIdentity { .. } | OpenError::Damaged(_)) => return Err(not_empty()),
@@ -113,19 +117,27 @@ impl<F: Fs> Found<F> {
         if recovered.last != Position::ZERO || recovered.snapshot.is_some() {
             return Err(not_empty());
         }
+        if !is_marked {
+            put_marker(&fs, dir).map_err(failed)?;
+        }
 
         // An earlier release may have created the empty log.
         migrate::migrate(&fs, dir, &mut wal, &recovered, false).map_err(StartError::from)?;
 
-        // The new log starts far beyond the old log, in a higher term than any source has seen. `base` depends only
-        // on the sources, so that two restores can tell which of them had the newer sources.
+        // The new log starts far beyond the old log, in a higher term than any source has seen.
         let RecoveredState { mut map, in_file, configuration, clock_offset_ms, term, progress, .. } = state;
         let index = Index(map.applied().index.0.saturating_add(RESTORE_INDEX_GAP));
         let term = term.next();
-        let base = Position { index, term: map.applied().term };
+        let source_end = map.applied();
         let by_clock = state.read_at_ms.and_then(|now_ms| first_index_by_clock(now_ms, configuration.era));
         let index = by_clock.map_or(index, |by_clock| index.max(by_clock));
         map.jump_to_position(Position { index, term });
+
+        let source_members =
+            Vec::from_iter(configuration.members_and_leaving_voters().map(|(_, member)| member));
+        let was_alone = source_members.len() == 1;
+        let addresses = source_members.iter().filter_map(|member| member.address.clone());
+        let source_addresses = addresses.filter(|address| address.port() != 0).take(MEMBERS_MAX).collect();
 
         // The configuration's origin holds the new cluster id, followed by the id of the sources' cluster.
         let member = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(target.address.clone()) };
@@ -135,12 +147,12 @@ impl<F: Fs> Found<F> {
         let configuration =
             Configuration { origin: cluster_id.concat_with_parent_id(source_cluster_id), ..configuration };
 
-        // Step 2: once `CLUSTER` exists, no node bootstraps in this directory, and the marker can go.
+        // Step 2. The copy of a private map may grow into a cluster like the original, without `init`.
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
-        let mut lineage = RestoreLineage::for_restore(&configuration, base);
-        lineage.no_writes_through = Some(index);
-        record_cluster_id(&files, cluster_id, lineage, dir)?;
-        remove_marker(&fs, dir).map_err(failed)?;
+        let copy = RestoredCopy { cluster_id, source_cluster_id, source_end, is_complete, source_addresses };
+        let stage =
+            if target.is_private && was_alone { RestoreStage::Serve } else { RestoreStage::AwaitInit };
+        store_records(&files, RestoreRecord { copy, was_alone, last_index: index, stage }, dir)?;
 
         // The first open as a private map removes the leased keys, such as locks, whose holders never open this map.
         match &in_file {
@@ -184,6 +196,7 @@ impl<F: Fs> Found<F> {
 
         // Step 4: recording the snapshot in the log completes the restore. It is the first batch that this log writes.
         let snapshot = Some(SnapshotMark { snapshot: written.map_err(RestoreError::Snapshot)?, reset: true });
+        remove_marker(&fs, dir).map_err(failed)?;
         let hard_state = Some(HardState { term, vote: None });
         wal.push(1, Batch { hard_state, snapshot, ..Batch::default() })?;
         open::sync_all_queued(&mut wal)?;
@@ -235,13 +248,17 @@ fn write_table<F: Fs>(
 }
 
 /// Creates `dir`, and puts the marker of an unfinished restore into it unless it already has a node's files. The marker
-/// keeps a node from taking `dir` for a new directory.
-fn mark_unless_used(fs: &impl Fs, dir: &Path) -> io::Result<()> {
+/// keeps a node from taking `dir` for a new directory. Returns whether it was put there.
+fn mark_unless_used(fs: &impl Fs, dir: &Path) -> io::Result<bool> {
     fs.create_dir_all(dir)?;
     if fs.list(dir)?.iter().any(|name| is_data_dir_file_name(name)) {
-        return Ok(());
+        return Ok(false);
     }
+    put_marker(fs, dir).map(|()| true)
+}
 
+/// Durably puts the marker of an unfinished restore into `dir`.
+fn put_marker(fs: &impl Fs, dir: &Path) -> io::Result<()> {
     fs.persist(fs.temp(dir)?, &dir.join(RESTORE_MARKER_FILE))?;
     fs.sync_dir(dir)
 }
@@ -254,16 +271,11 @@ fn remove_marker(fs: &impl Fs, dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Writes `CLUSTER` and `LINEAGE`. This must precede the log, because a data directory with an empty log may still have
-/// these files from the old cluster.
-fn record_cluster_id<F: Fs>(
-    files: &StateFiles<F>,
-    id: ClusterUuid,
-    lineage: RestoreLineage,
-    dir: &Path,
-) -> Result<(), OpenError> {
-    let record = ClusterRecord { id: Some(id), ..ClusterRecord::default() };
-    for file in [StateFileWrite::Cluster(record), StateFileWrite::Lineage(lineage)] {
+/// Writes `CLUSTER` and `RAFTMAP-RESTORED`. This must precede the log, because a data directory with an empty log may still
+/// have these files from the old cluster.
+fn store_records<F: Fs>(files: &StateFiles<F>, restored: RestoreRecord, dir: &Path) -> Result<(), OpenError> {
+    let cluster = ClusterRecord { id: Some(restored.copy.cluster_id), ..ClusterRecord::default() };
+    for file in [StateFileWrite::Cluster(cluster), StateFileWrite::Restored(restored)] {
         let source = match files.store(&file) {
             Ok(()) => continue,
             Err(StateFileError::NoSpace) => io::ErrorKind::StorageFull.into(),

@@ -4,7 +4,8 @@
 //! A restore takes two steps. [`look`] reads the *sources*, the backups and directories, and reports what it has found.
 //! [`Found::restore`] then writes the result as a new data directory.
 //!
-//! The new cluster has one member; the others start with empty data directories and join it. Acknowledged writes that
+//! Start that node and the other members, which have empty data directories, and call [`init`](crate::admin::init) or
+//! [`Node::init_cluster`](crate::Node::init_cluster) once. Until then the node serves nothing. Acknowledged writes that
 //! are in no source are lost, so nothing is written without [`AcceptLostWrites`]. The sources are not changed.
 //!
 //! The result is one history. Sources of different clusters are refused, and so are sources that contradict each other or
@@ -14,13 +15,12 @@
 //! those of the lost writes. Two restores of one backup differ only by the clock. The later one begins above the earlier one if this
 //! machine's clock is right, and the earlier cluster has averaged fewer than 64,000 writes a second.
 //!
-//! If several nodes are restored and list each other in [`NodeOptions::join`], one of them goes on and the others join
-//! its cluster. A joining node that has already started by then stops with
-//! [`StopReason::GaveWay`](crate::cluster::StopReason::GaveWay), and joins when it is started again.
+//! A node that lists no other node needs no `init` if its sources had only one member. Nor does it on loopback, at a port that none
+//! of their members had. `init` refuses while a member of the old cluster answers, so a test of a backup cannot take its place.
 //!
-//! A restored node that has taken no write yet serves only once a node has answered at each of its join and peer addresses,
-//! however long that takes. Its status, its log and the errors of its clients name the missing addresses. To go on without a
-//! machine, start the node again without that address.
+//! If several nodes are restored, `init` founds the cluster on the newest copy. The others stop with
+//! [`StopReason::GaveWay`](crate::cluster::StopReason::GaveWay), and `init` waits until they are started again. `raftmap serve` and
+//! a [shared](NodeOptions::shared) member do that by themselves.
 //!
 //! Do not rely on a member of the old cluster to stop by itself if it returns. It does so only if it has no leader, and finds
 //! the restored cluster at the address of one of its voters. Otherwise a mere test of a backup could stop a working cluster.
@@ -313,8 +313,9 @@ impl<F: Fs> Found<F> {
         self.sources().iter().filter(|source| source.index > self.index()).collect()
     }
 
-    /// Creates the data directory of a new cluster whose only member is the node of `options`. Afterwards start that node, and
-    /// the others with empty data directories. The directory has no valid log until this returns.
+    /// Creates the data directory of a new cluster whose only member is the node of `options`. Afterwards start that node and
+    /// the others, with empty data directories, and call [`init`](crate::admin::init). The directory has no valid log until this
+    /// returns.
     ///
     /// # Errors
     /// See [`RestoreError`].

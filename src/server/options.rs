@@ -332,9 +332,6 @@ impl NodeOptions {
     ///
     /// If the wait is longer than the machines take to boot, a disk that lost synced writes in a cluster-wide power cut
     /// is still outvoted. The price is that a restart takes that long while a voter is dead.
-    ///
-    /// A restored node that is the only voter, and has taken writes, waits equally long for an answer from its other
-    /// addresses. Until its first write, it waits for them without a limit, because they may have been restored too.
     #[must_use]
     pub fn startup_wait(self, wait: Duration) -> Self {
         Self { startup_wait: wait, ..self }
@@ -490,9 +487,12 @@ impl NodeOptions {
     ///
     /// A node that other machines can reach never does. Members there could have joined it, and its volume be missing.
     pub(crate) fn bootstraps_alone(&self) -> bool {
-        let is_on_loopback =
-            raftmap_net::is_loopback(self.config.listen) && self.advertised_address().is_loopback();
-        self.is_standalone && is_on_loopback && self.seed_addresses().is_empty()
+        self.is_standalone && self.is_on_loopback() && self.seed_addresses().is_empty()
+    }
+
+    /// Returns whether only the node's own machine can reach it.
+    pub(crate) fn is_on_loopback(&self) -> bool {
+        raftmap_net::is_loopback(self.config.listen) && self.advertised_address().is_loopback()
     }
 
     /// Returns the address at which processes of the node's own machine reach it.

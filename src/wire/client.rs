@@ -26,7 +26,7 @@ use raftmap_storage::types::{ClusterId, Index, NodeId, Position, StaticMembershi
 use serde::{Deserialize, Serialize};
 
 use super::addresses::NodeAddresses;
-use super::cluster::{ClusterInfo, ClusterInitRequest};
+use super::cluster::{ClusterInfo, ClusterInitRequest, RestoredCopyRequest};
 use super::members::{Members, NodeInfo};
 use super::protocol::RELEASE;
 use super::quota::{NAMED_MEMBERS_MAX, Quota, QuotaSource};
@@ -117,6 +117,7 @@ impl Request {
             | RequestBody::Addresses
             | RequestBody::Report
             | RequestBody::Init(_)
+            | RequestBody::InitRestored(_)
             | RequestBody::Image { .. }
             | RequestBody::Part { .. }
             | RequestBody::Members
@@ -212,6 +213,8 @@ pub enum RequestBody {
     Cancel(kv::RequestId),
     /// Asks for the node's [`NodeReport`], without the members.
     Report,
+    /// Founds a cluster on the node's restored copy, or sets that copy aside.
+    InitRestored(RestoredCopyRequest),
 }
 
 impl RequestBody {

@@ -2,7 +2,7 @@
 //!
 //! To *bootstrap* a cluster is to write the first entry of its log. Members never do that on their
 //! own. `raftmap init` asks each of them for its [`ClusterInfo`], checks that their logs are empty, and then
-//! sends a [`ClusterInitRequest`].
+//! sends a [`ClusterInitRequest`]. A node that was restored reports a [`RestoredCopy`], and gets a [`RestoredCopyRequest`].
 
 use raftmap_storage::types::{DiskId, Position};
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,9 @@ pub struct ClusterInfo {
     pub advises_join: bool,
     /// Whether the node was started with `--learner`, and so does not ask to become a voter.
     pub is_learner: bool,
+    /// What the node was restored from, if its state is [`BootstrapState::Restored`].
+    #[doc(hidden)]
+    pub restored: Option<Box<RestoredCopy>>,
 }
 
 tagged_fields!(ClusterInfo {
@@ -39,6 +42,7 @@ tagged_fields!(ClusterInfo {
     3 => cluster_id: Option<ClusterUuid> = None,
     4 => state: BootstrapState,
     5 => is_learner: bool = false,
+    6 => restored: Option<Box<RestoredCopy>> = None,
 } unsent { advises_join: false });
 
 /// How far a node is on its way into a cluster.
@@ -55,6 +59,38 @@ pub enum BootstrapState {
     Initializing,
     /// The node has a log.
     HasLog,
+    /// The node has a restored map, and serves nothing until `init` has founded a cluster.
+    Restored,
+}
+
+/// What a restored data directory was made from. The file `RAFTMAP-RESTORED` stores this encoding too.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoredCopy {
+    /// The id that the cluster has if it is founded on this copy.
+    pub cluster_id: ClusterUuid,
+    /// The id of the cluster to which the *sources*, the restored backups or directories, belonged, if they showed one.
+    pub source_cluster_id: Option<ClusterUuid>,
+    /// The position of the last entry that was restored.
+    pub source_end: Position,
+    /// Whether damage is known to have cost nothing.
+    pub is_complete: bool,
+    /// The addresses of the members that the sources list.
+    #[serde(deserialize_with = "deserialize_at_most::<MEMBERS_MAX, _, _>")]
+    pub source_addresses: Vec<Address>,
+}
+
+/// Tells a node what becomes of its restored copy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestoredCopyRequest {
+    /// The cluster is founded on this copy, with these initial members.
+    Found(#[serde(with = "super::tagged")] ClusterInitRequest),
+    /// The cluster is founded on another copy. The node sets its files aside, and joins as an empty node.
+    SetAside {
+        /// The data directory for which the request is valid.
+        disk: DiskId,
+        /// The id of the other copy's cluster, if that copy is known to have the same data.
+        duplicate_of: Option<ClusterUuid>,
+    },
 }
 
 /// One initial member of a cluster that `init` bootstraps.

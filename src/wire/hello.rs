@@ -79,7 +79,6 @@ pub struct MemberHello {
     /// The Raft group. This is always 0, because a cluster has a single group.
     pub group: u64,
     /// The BLAKE3 hash of the log's first entry, the bootstrap entry. Members whose hashes differ have unrelated logs.
-    /// A restored log has no bootstrap entry, and puts its [`restored_info`](Self::restored_info) here.
     pub bootstrap: [u8; 32],
     /// The bootstrap settings (members and limits) as text, so that an error can show both sides of a mismatch.
     /// Suffixes carry two flags, which the module's documentation lists.

@@ -5,7 +5,7 @@
 //!
 //! | between | modules |
 //! |---|---|
-//! | members | [`hello`], [`handshake`] and [`restored`] open a connection; [`peer`] and [`table_report`] follow |
+//! | members | [`hello`] and [`handshake`] open a connection; [`peer`] and [`table_report`] follow |
 //! | a client and a node | `welcome` opens a connection; [`client`], [`pack`] and [`turn`] follow |
 //! | the processes that share a map | [`sharing`] |
 //!
@@ -33,7 +33,6 @@ pub mod peer;
 pub mod protocol;
 pub mod quota;
 pub mod report;
-pub mod restored;
 pub mod roster;
 pub mod sharing;
 pub mod software;

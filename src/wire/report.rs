@@ -214,6 +214,9 @@ impl NodeReport {
                 Some("this node has no log, and waits for `init_cluster` (or `admin::init`) or for a leader")
             }
             BootstrapState::AwaitsLeader => Some("this node waits until a leader has sent it the data"),
+            BootstrapState::Restored => {
+                Some("this node was restored, and waits for `init_cluster` (or `admin::init`)")
+            }
             BootstrapState::AwaitsPeers | BootstrapState::Initializing | BootstrapState::HasLog => None,
         }
     }

@@ -12,9 +12,6 @@ use support::{
 };
 use tempfile::TempDir;
 
-/// Longer than the startup wait at the default timing.
-const LONGER_THAN_STARTUP_WAIT: &str = "1500ms";
-
 /// Three machines on loopback. In a command line, `@1` to `@3` stand for their addresses.
 struct Machines {
     dir: TempDir,
@@ -83,7 +80,7 @@ impl Machines {
         for id in ids {
             let restore = format!("restore --from map.backup --dir {id} --id {id} --listen @{id}");
             let done = self.run(&format!("{restore} --accept-lost-writes")).expect_code(0);
-            assert!(done.stdout_text().contains("start it without that address"), "{done:?}");
+            assert!(done.stdout_text().contains("run raftmap init once"), "{done:?}");
         }
     }
 }
@@ -151,49 +148,45 @@ fn a_node_on_every_interface_waits_for_init_with_or_without_an_id_and_need_not_a
 }
 
 #[test]
-fn a_backup_that_is_restored_on_three_machines_gives_one_cluster_however_late_they_start() {
+fn a_backup_that_is_restored_on_three_machines_gives_one_cluster_after_init() {
     let machines = Machines::new();
     machines.restore_one_backup(&THREE_IDS);
     let serve = |id| machines.serve(&format!("--id {id} --dir {id} --listen @{id} --join @1,@2,@3"));
-    let put =
-        |servers| machines.run(&format!("put balance new --timeout {LONGER_THAN_STARTUP_WAIT} {servers}"));
 
-    // Each side would serve without the other, and would miss the other's writes.
-    let first = serve(1);
-    put("--servers @1").expect_code(4);
-    drop(first);
-    let _others = [serve(2), serve(3)];
-    put("--servers @2,@3").expect_code(4);
+    let others = [serve(2), serve(3)];
+    let advice = "was restored, and serves nothing yet: stop the old cluster, start all new members, and run raftmap init";
+    eventually_blocking("the advice", || others[0].stderr().contains(advice));
+    let status =
+        machines.wait_for_status("--servers @2", |status| status["nodes"][0]["bootstrap_state"].is_string());
+    assert_eq!(status["nodes"][0]["bootstrap_state"], "restored", "{status}");
+    assert!(status["nodes"][0]["waits_for"].to_string().contains(advice), "{status}");
+    machines.run("put balance new --timeout 300ms --servers @2,@3").expect_code(4);
 
     let _first = serve(1);
+    let partial = machines.run(&format!("init --peers 1=@1,2=@2 --timeout {TIMEOUT}")).expect_code(1);
+    assert!(partial.stderr.contains("was restored, and is not listed"), "{partial:?}");
+    machines.call("init --peers 1=@1,2=@2,3=@3");
     let status = machines.wait_for_status("--servers @1,@2,@3", |status| status["tolerates"] == 1);
     assert!(status["cluster_id"].is_string() && status["voters"] == 3, "{status}");
     assert_eq!(machines.call("get balance --servers @1,@2,@3").stdout_text(), "old");
     machines.call("put balance new --servers @1,@2,@3");
+    eventually_blocking("the duplicate to be deleted", || !machines.dir.path().join("2/damaged").exists());
 }
 
 #[test]
-fn a_restored_node_names_the_silent_address_and_serves_after_a_restart_without_it() {
+fn init_names_the_silent_address_of_a_restored_node_and_succeeds_after_a_restart_without_it() {
     let machines = Machines::new();
     machines.restore_one_backup(&[1]);
     let _second = machines.serve("--id 2 --dir 2 --listen @2 --peers 1=@1,2=@2,3=@3");
     let first = machines.serve("--id 1 --dir 1 --listen @1 --peers 1=@1,2=@2,3=@3");
 
-    let cause = machines.with_addresses("does not serve until a node answers at @3,");
-    let has_advice =
-        |line: &str| line.contains(&cause) && line.contains("restart node 1 without that address");
-    eventually_blocking("the advice", || first.stderr().lines().any(has_advice));
-    machines.wait_for_status("--servers @1", |status| {
-        status["nodes"][0]["waits_for"].to_string().contains(&cause)
-    });
-    eventually_blocking("the cause in a client's error", || {
-        let get = format!("get balance --timeout {LONGER_THAN_STARTUP_WAIT} --servers @1");
-        let refused = machines.run(&get).expect_code(4);
-        if refused.stderr.contains(&cause) { Ok(()) } else { Err(refused) }
-    });
-    drop(first);
+    let init =
+        RunningProcess::start(&mut machines.command(&format!("init --peers 1=@1,2=@2 --timeout {TIMEOUT}")));
+    init.wait_for_line(&machines.with_addresses("nobody answers at @3,"));
+    drop((init, first));
 
     let _first = machines.serve("--id 1 --dir 1 --listen @1 --peers 1=@1,2=@2");
+    machines.call("init --peers 1=@1,2=@2");
     assert_eq!(machines.call("get balance --servers @1").stdout_text(), "old");
 }
 

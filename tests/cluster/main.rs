@@ -10,7 +10,7 @@
 //! | `founding`     | empty nodes that wait, and `init_cluster`                          |
 //! | `init`         | nodes that only join, and the call that bootstraps them            |
 //! | `one_call`     | members that start from one list and the secret                    |
-//! | `siblings`     | one backup that is restored on several nodes                       |
+//! | `restored`     | `init` after a restore, and a trial beside a healthy cluster       |
 //! | `start_order`  | members that meet in whichever order they start                    |
 //! | `no_lead`      | leadership transfers beside a voter that does not keep leadership  |
 //! | `small_limits` | calls that build their own transactions, under small limits        |
@@ -44,7 +44,7 @@ mod parts;
 mod put_many;
 mod readiness;
 mod recipes;
+mod restored;
 mod shared_member;
-mod siblings;
 mod small_limits;
 mod start_order;

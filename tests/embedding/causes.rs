@@ -74,7 +74,7 @@ fn a_restored_map_keeps_its_state_files_when_they_are_deleted_under_it() {
     open(&source).close().unwrap();
     restore::look(&[source]).unwrap().restore_alone(&restored, AcceptLostWrites).unwrap();
     let map = open(&restored);
-    let names = ["BOOT", "CLUSTER", "LINEAGE"];
+    let names = ["BOOT", "CLUSTER", "RAFTMAP-RESTORED"];
     let content = || names.map(|name| std::fs::read(restored.join(name)).ok());
     let before = content();
     names.iter().for_each(|name| std::fs::remove_file(restored.join(name)).unwrap());

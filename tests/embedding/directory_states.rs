@@ -52,7 +52,7 @@ fn an_unfinished_restore_is_named_at_each_of_its_stages() {
     fs::create_dir_all(&snapshot).unwrap();
     restore_into(&without_map).unwrap_err();
     fs::remove_dir(&snapshot).unwrap();
-    assert!(without_map.join("LINEAGE").exists());
+    assert!(without_map.join("RAFTMAP-RESTORED").exists());
 
     for dir in [marked, without_map] {
         let on_files =

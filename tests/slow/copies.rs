@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use support::{Cluster, THREE_IDS};
+use support::{Cluster, THREE_IDS, TIMEOUT};
 
 /// Two machines are believed gone, and boot after the third was restored at its address. They boot in turn, because a member
 /// that has a leader is not fenced.
@@ -15,9 +15,10 @@ async fn old_members_that_come_back_after_a_restore_are_fenced() {
     let left = cluster.dir.path().join("left");
     fs::rename(cluster.node_dir(1), &left).unwrap();
     cluster.restore(&left, &cluster.node_dir(1), cluster.addresses[&1]);
-    // The restored node would wait for the addresses of the two others.
+    // `init` would wait for the addresses of the two others.
     cluster.initial_members = vec![1];
     cluster.spawn(1);
+    cluster.init(&[1], TIMEOUT).expect_code(0);
     cluster.put(&[1], "restored");
     cluster.initial_members = THREE_IDS.into();
     for id in [2, 3] {

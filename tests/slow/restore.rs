@@ -100,7 +100,7 @@ async fn a_restore_from_damaged_directories_keeps_every_entry_that_is_intact_in_
     let entry: u64 = entry.split(' ').next().unwrap().parse().unwrap();
     assert!(entry > cut.json()["index"].as_u64().unwrap().max(1 << 32), "{done:?}");
     assert!(
-        ["stop all old members", "--join"].iter().all(|step| done.stdout_text().contains(step)),
+        ["stop all old members", "raftmap init"].iter().all(|step| done.stdout_text().contains(step)),
         "{done:?}"
     );
     assert_eq!(
@@ -122,6 +122,7 @@ async fn a_restore_from_damaged_directories_keeps_every_entry_that_is_intact_in_
     fs::remove_dir_all(cluster.node_dir(2)).unwrap();
     cluster.initial_members = vec![1];
     cluster.spawn(1);
+    cluster.init(&[1], TIMEOUT).expect_code(0);
     let clerk = cluster.clerk_of(&[1]);
     for (key, version) in &versions {
         assert_eq!(clerk.get(key).await.unwrap().unwrap().version, *version, "{key}");
@@ -170,6 +171,7 @@ async fn a_client_that_has_seen_the_restored_cluster_refuses_the_old_cluster() {
 
     cluster.initial_members = vec![1];
     cluster.spawn(1);
+    cluster.init(&[1], TIMEOUT).expect_code(0);
     let clerk = cluster.clerk_of(&[1, 2, 3]);
     clerk.put("color", "blue").await.unwrap();
     cluster.kill(1);

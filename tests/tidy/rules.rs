@@ -145,11 +145,13 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     (
         "src/node/local.rs",
         &[
+            "crate::admin::InitError",
             "crate::admin::init_plan",
             "crate::node",
             "crate::replica::stop",
             "crate::server",
             "crate::wire::client",
+            "crate::wire::cluster",
         ],
     ),
     ("src/node/member.rs", &["crate::node::member", "crate::admin", PUBLIC_API, "raftmap_net::listen"]),
@@ -190,7 +192,6 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "crate::replica",
             "crate::server",
             "raftmap_storage",
-            // Of its tests.
             "crate::wire::cluster",
         ],
     ),

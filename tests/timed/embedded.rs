@@ -165,3 +165,17 @@ fn a_blocking_local_cluster_starts_again_with_its_data() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_local_cluster_is_founded_on_its_restored_directory() {
+    let home = tempfile::tempdir().unwrap();
+    let source = support::Member::open(home.path().join("source")).await;
+    source.put("balance", "old").await.unwrap();
+    source.node.shutdown().await.unwrap();
+    let second = support::node_config(2, home.path().join("2"), support::free_address());
+    let found = raftmap::restore::look(&[home.path().join("source")]).unwrap();
+    found.restore(&second.into(), raftmap::restore::AcceptLostWrites).unwrap();
+
+    let nodes = raftmap::local_cluster(2, home.path()).await.unwrap();
+    assert_eq!(nodes[0].with_deadline(support::DEADLINE).get("balance").await.unwrap().unwrap().value, "old");
+}

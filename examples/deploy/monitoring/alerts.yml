@@ -78,7 +78,7 @@ groups:
           severity: critical
         annotations:
           summary: "No member has joined the restored node {{ $labels.instance }}"
-          description: "It waits for an address that `raftmap status` names, or has every write on one disk only. Start the other members with empty data directories."
+          description: "It waits for the members that `raftmap init` has listed, or has every write on one disk only. Start the other members with empty data directories."
 
       # Reads may go on meanwhile, so the members can be ready.
       - alert: RaftmapWritesStalled

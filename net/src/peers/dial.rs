@@ -149,41 +149,25 @@ impl Rounds {
     }
 }
 
-/// Dials an address whose node id is unknown, until the transport stops. The first round begins after `pause`. A round
-/// is skipped if a peer is connected and the handler asks for no more peers.
-pub(super) async fn discover_peer_at(
-    shared: Arc<PeerTransportState>,
-    address: Arc<str>,
-    mut pause: Duration,
-) {
+/// Dials an address whose node id is unknown, until the transport stops. A round is skipped if a peer is connected and the
+/// handler asks for no more peers.
+pub(super) async fn discover_peer_at(shared: Arc<PeerTransportState>, address: Arc<str>) {
     let mut rounds = Rounds::default();
     while !shared.tasks.is_stopping() {
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(DISCOVERY_INTERVAL) => {}
             () = shared.tasks.wait_for_stop_signal() => return,
         }
-        pause = DISCOVERY_INTERVAL;
 
         let has_connection = shared.links.read().values().any(|link| link.connected_process().is_some());
         if has_connection && !shared.handler.seeks_peers() {
             continue;
         }
 
-        let mut answers = RoundAnswers::default();
         let ports = rounds.begin(&shared);
-        let dialled = dial_any(&shared, None, std::slice::from_ref(&address), ports, &mut answers).await;
+        let dialled = dial_any(&shared, None, std::slice::from_ref(&address), ports).await;
         if let Ok((node, established)) = dialled {
             shared.hand_to_link(node, established);
-        }
-
-        // Report what is at the address only if the answer is complete: a silent socket address may hide another node.
-        if answers.is_incomplete {
-            continue;
-        }
-        if answers.found_own_id {
-            shared.handler.on_discovery_found_own_node_id(&address);
-        } else if answers.found_node {
-            shared.handler.on_discovery_address_answered(&address);
         }
     }
 }
@@ -202,45 +186,11 @@ pub(super) async fn dial_while_in_doubt(shared: &Arc<PeerTransportState>, link: 
 
         let addresses = link.addresses();
         let ports = SourcePorts::Listening;
-        match dial_any(shared, Some(link.peer), &addresses, ports, &mut RoundAnswers::default()).await {
+        match dial_any(shared, Some(link.peer), &addresses, ports).await {
             Ok((node, established)) => shared.hand_to_link(node, established),
             Err(failure) => {
                 tracing::debug!(peer = link.peer, failure, "no other process of the peer was found")
             }
-        }
-    }
-}
-
-/// What a round has learnt about the nodes at its socket addresses. Only discovery uses this, to tell the handler who
-/// is at an address. The flags are independent, because a round may try several socket addresses.
-#[derive(Default)]
-struct RoundAnswers {
-    /// Whether a node of this cluster has answered at a socket address, or is already connected from there.
-    found_node: bool,
-    /// Whether a node with this node's own id has answered.
-    found_own_id: bool,
-    /// Whether a socket address gave no usable answer or was not tried, so that an unknown node may be there.
-    is_incomplete: bool,
-}
-
-impl RoundAnswers {
-    /// Records what a failed dial reveals about its socket address.
-    fn record_error(&mut self, error: &DialError) {
-        match error {
-            DialError::Itself => self.found_own_id = true,
-            // A refused hello or a duplicate connection still proves that a node of this cluster is there.
-            DialError::Connected
-            | DialError::Greet(
-                PeerHelloError::Refused(_) | PeerHelloError::RefusedByPeer(_) | PeerHelloError::Connected,
-            ) => self.found_node = true,
-            // This node cannot send to that address at all.
-            DialError::OutOfReach(_) | DialError::Connect(_) => {}
-            // These failures leave open who is there.
-            DialError::Handshake(_)
-            | DialError::Timeout(_)
-            | DialError::Refused(_)
-            | DialError::Distrusted(_)
-            | DialError::Greet(_) => self.is_incomplete = true,
         }
     }
 }
@@ -260,7 +210,7 @@ pub(super) async fn dial_until_connected(
         tokio::time::sleep(pause).await;
 
         let ports = rounds.begin(shared);
-        match dial_any(shared, Some(link.peer), addresses, ports, &mut RoundAnswers::default()).await {
+        match dial_any(shared, Some(link.peer), addresses, ports).await {
             Ok((_, established)) => return established,
             // The caller also waits for the shutdown, and drops this future.
             Err(_) if shared.tasks.is_stopping() => std::future::pending().await,
@@ -275,7 +225,7 @@ pub(super) async fn dial_until_connected(
 }
 
 /// Runs one round: dials each socket address of `addresses` in turn, until a connection is established. Expects the
-/// node `peer` or, if that is `None`, any other node. Records in `answers` what has answered.
+/// node `peer` or, if that is `None`, any other node.
 ///
 /// Returns the id of the node and its connection. The error is a text that lists each failure.
 async fn dial_any(
@@ -283,7 +233,6 @@ async fn dial_any(
     peer: Option<u64>,
     addresses: &[Arc<str>],
     ports: SourcePorts,
-    answers: &mut RoundAnswers,
 ) -> Result<(u64, EstablishedPeerConnection), String> {
     let mut tried = Vec::new();
     let mut failures = Vec::new();
@@ -298,25 +247,16 @@ async fn dial_any(
             }
         };
 
-        let mut untried = resolved.take(RESOLVED_ADDRESSES_MAX).peekable();
-        while let Some(addr) = untried.next() {
+        for addr in resolved.take(RESOLVED_ADDRESSES_MAX) {
             // Skip a socket address that is connected already, or to which an earlier address has resolved too.
-            let is_connected = shared.links.is_connected_at(peer, addr);
-            answers.found_node |= is_connected;
-            if is_connected || tried.contains(&addr) {
+            if shared.links.is_connected_at(peer, addr) || tried.contains(&addr) {
                 continue;
             }
             tried.push(addr);
 
             match dial(shared, peer, address, addr, ports).await {
-                Ok(established) => {
-                    // An unknown node may be at a socket address that is left untried.
-                    answers.found_node = true;
-                    answers.is_incomplete |= untried.peek().is_some();
-                    return Ok(established);
-                }
+                Ok(established) => return Ok(established),
                 Err(error) => {
-                    answers.record_error(&error);
                     record_failure(shared, peer, addr, &error);
                     failures.push((address, error.to_string()));
                 }

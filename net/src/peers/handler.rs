@@ -72,18 +72,6 @@ pub trait PeerHandler: Send + Sync + 'static {
         false
     }
 
-    /// Reports that [discovery](super::PeerTransport::seek) has found a node of this cluster at `address`. If hellos
-    /// were exchanged, that node's hello has been checked. Must not block.
-    ///
-    /// A host name may resolve to several socket addresses. No report is made while one of them is silent, because a
-    /// further node may be there.
-    fn on_discovery_address_answered(&self, _address: &str) {}
-
-    /// Reports that discovery has found a node with this node's own id at `address`, in place of
-    /// [`on_discovery_address_answered`](Self::on_discovery_address_answered). No hello was exchanged, so that node may
-    /// be this process or another process. Must not block.
-    fn on_discovery_found_own_node_id(&self, _address: &str) {}
-
     /// Returns whether this node urgently needs peers. It then dials smaller ids without waiting for them to dial, and
     /// goes on with [discovery](super::PeerTransport::seek) even while a peer is connected. Must not block.
     fn seeks_peers(&self) -> bool {

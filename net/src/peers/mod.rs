@@ -457,18 +457,8 @@ impl PeerTransport {
     /// Dials these addresses to discover nodes, once a second while no peer is connected or [`PeerHandler::seeks_peers`] is true.
     /// A node that responds is admitted as if it had dialled in. Never blocks, may be called from any thread.
     pub fn seek(&self, addresses: Vec<Arc<str>>) {
-        self.discover_peers_after(dial::DISCOVERY_INTERVAL, addresses);
-    }
-
-    /// Discovers nodes like [`seek`](Self::seek), but without the pause of a second before the first dial.
-    pub fn seek_peers_without_delay(&self, addresses: Vec<Arc<str>>) {
-        self.discover_peers_after(Duration::ZERO, addresses);
-    }
-
-    /// Starts a discovery task for each address, which first dials after `pause`.
-    fn discover_peers_after(&self, pause: Duration, addresses: Vec<Arc<str>>) {
         for address in addresses {
-            self.shared.tasks.spawn("seek", dial::discover_peer_at(self.shared.clone(), address, pause));
+            self.shared.tasks.spawn("seek", dial::discover_peer_at(self.shared.clone(), address));
         }
     }
 

@@ -309,7 +309,13 @@ impl CallKind {
                 !transaction.changes_nothing()
             }
             Self::Other(body) => {
-                matches!(body, RequestBody::AdminRequest(_) | RequestBody::Init(_) | RequestBody::Compact)
+                matches!(
+                    body,
+                    RequestBody::AdminRequest(_)
+                        | RequestBody::Init(_)
+                        | RequestBody::InitRestored(_)
+                        | RequestBody::Compact
+                )
             }
             Self::Read { .. } | Self::ReadAt { .. } | Self::Stale { .. } | Self::Close(_) => false,
         }

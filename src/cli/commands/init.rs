@@ -28,6 +28,10 @@ changed: the command is safe to repeat, to run concurrently, or to kill.
 
 The cluster takes its limits, such as --limit-value, from the node with the lowest id.
 
+After `raftmap restore`, the cluster begins with the restored data and its limits. Of several restored nodes the one with the newest \
+sources is chosen, and the others move their copies to the folder `damaged`. The command refuses if the sources are of different \
+clusters, or if a member of the old cluster still answers.
+
 Each listed node must be reachable at its --advertise address. Do not list a node that was started with --learner. If a node was \
 started with a wrong secret or --id and has never joined, restart it correctly: it can keep its data directory.
 

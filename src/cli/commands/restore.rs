@@ -52,18 +52,16 @@ List every remaining backup and data directory: the most up-to-date log is resto
 intact. The sources are not changed. Sources from different clusters are refused: run the command on each alone to see its \
 cluster id.
 
-Stop every old member, because it could replicate the old data to an empty node. Start the restored member, then the others with \
-new data directories. Do not run `raftmap init`. Keep the old data \
-directories until you have checked the restored data.
+Stop every old member. Start the restored member, and the others with new data directories. Then run `raftmap init` once, with \
+all of them. Keep the old data directories until you have checked the restored data.
 
 The command needs no identity, and --id need not be the id of a surviving member. Keys keep their versions. If the command is \
 interrupted, run it again: no node starts on an unfinished restore. A member's new directory needs space for two copies of the map, and \
 usually 16 MiB for its log.
 
-The restored node has a new cluster id. It serves only once a node has answered at every address of its --join or --peers, however \
-long that takes, because the same backup may have been restored there too. Until then it is not ready, and `raftmap status` and its \
-log name the missing addresses. To go on without a machine, restart the node without that address. After its first write, a restart \
-waits only for --startup-wait.
+The restored node has a new cluster id, and serves nothing before `raftmap init`. A node without --join and --peers needs no \
+`init` if its sources had only one member, or if it listens on loopback at a port that none of their members had. To test a backup, \
+restore it as a private map.
 
 Exit codes: 0 done, 2 --accept-lost-writes is missing or an argument is invalid, 5 the sources or the new directory are \
 unusable.
@@ -105,7 +103,8 @@ Examples:
   raftmap restore --from data/1 data/3 map.backup --dir data/new --id 1 --listen 10.0.0.1:7001 \\
     --accept-lost-writes
   raftmap serve --id 1 --dir data/new --listen 10.0.0.1:7001 --identity secrets/node-1 \\
-    --join 10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001";
+    --join 10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001
+  raftmap init --peers 1=10.0.0.1:7001,2=10.0.0.2:7001,3=10.0.0.3:7001 --identity secrets/node-1";
 
 /// The most uncertain keys and ranges that the JSON report lists. Standard error has them all.
 const LOSSES_IN_JSON_MAX: usize = 1_000;
@@ -261,10 +260,9 @@ fn restored_text(id: u64, restored: &Restored) -> String {
     let pairs = restored.pairs;
 
     format!(
-        "node {id} begins restore epoch {era} at entry {index} with {pairs} pairs; unless this is a trial, stop all old members; start it, then the others with \
-         new data directories; keep the old directories until you have checked the data\n\
-         it serves once a node has answered at every address of its --join or --peers; to go on without a machine, start it \
-         without that address\n\
+        "node {id} begins restore epoch {era} at entry {index} with {pairs} pairs; keep the old directories until you have checked the data\n\
+         stop all old members, start this node and the others with new data directories, and run raftmap init once; a node \
+         that was alone and stays alone needs no init\n\
          a key that was revoked after the sources were written has its access back: revoke it again\n\
          cluster id of the sources: {}\nnew cluster id: {}",
         cluster_id_text(restored.source_cluster_id),

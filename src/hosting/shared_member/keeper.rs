@@ -38,7 +38,7 @@ use crate::server::error::{StartError, open_task_error};
 use crate::server::io::signals::FaultCell;
 use crate::server::options::NodeOptions;
 use crate::server::running::RunningNode;
-use crate::server::start::{directory, restored};
+use crate::server::start::directory;
 use crate::wire::client::{RequestBody, ResponseBody};
 
 /// How often a process that does not run the member tries the lock. This bounds the time for which no process runs it.
@@ -303,13 +303,6 @@ impl Keeper {
 
     /// Starts the node on the locked directory.
     async fn start_node(&self, dir: &PinnedDirFs) -> Result<RunningNode, StartError> {
-        let node = RunningNode::start_on(dir.clone(), self.options.clone()).await?;
-        if !restored::yields_to_sibling_cluster(&node).await {
-            return Ok(node);
-        }
-
-        // The node was restored from a backup, and joins another restored node's cluster at its second start.
-        drop(node);
         RunningNode::start_on(dir.clone(), self.options.clone()).await
     }
 

@@ -246,7 +246,7 @@ impl Replica {
     /// Advances all timers by one tick, and proposes the entries that have become due.
     pub(super) fn tick(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         // Raft's timeouts stand still while a starting node has found another process that runs from a copy of its data
-        // directory.
+        // directory, and while a restored node waits for `init`.
         let is_held = self.membership.is_held_at_startup(&self.raft);
         if !is_held {
             self.raft.tick();

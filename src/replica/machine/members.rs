@@ -83,6 +83,11 @@ impl KnownMembers<'_> {
         let status = self.raft.status();
         let configuration = self.raft.configuration();
 
+        // A client would prefer a restored copy's list to that of its own cluster, and forget the real members.
+        if self.membership.holds_restored_copy() {
+            return Members { node: status.id.0, ..Members::default() };
+        }
+
         let mut members = Vec::new();
         for (id, member) in &configuration.members {
             let mut listed = self.member_status(&status, *id, member);

@@ -179,7 +179,7 @@ impl Replica {
     }
 
     /// Returns whether this node's map belongs to a working cluster: its log is not empty, `init` has finished, and it
-    /// is not a restored copy that may yet give way to another.
+    /// is not a restored copy that waits for `init`.
     pub(super) fn is_in_serving_cluster(&self) -> bool {
         self.raft.is_bootstrapped()
             && !matches!(

@@ -80,6 +80,7 @@ impl Replica {
             | RequestBody::Addresses
             | RequestBody::Report
             | RequestBody::Init(_)
+            | RequestBody::InitRestored(_)
             | RequestBody::AdminRequest(_) => None,
         }
     }
@@ -161,6 +162,10 @@ impl Replica {
             // Changes to the cluster.
             Init(init) => {
                 let outcome = self.membership.handle_init_request(init, &mut self.raft, effects);
+                requester.reply(outcome.map(|()| ResponseBody::Granted).map_err(admin_refusal), effects);
+            }
+            InitRestored(request) => {
+                let outcome = self.membership.handle_restored_copy_request(request, &mut self.raft, effects);
                 requester.reply(outcome.map(|()| ResponseBody::Granted).map_err(admin_refusal), effects);
             }
             AdminRequest(admin) => requester.reply(self.handle_admin_request(now, &admin, effects), effects),

@@ -34,15 +34,6 @@ impl Membership {
             return Err(AdminError::UnderWay { waits_for: "the initial members to catch up".into() });
         }
 
-        // If a backup was restored on several machines, the resulting clusters, the *siblings*, must first agree on
-        // which of them goes on. A new member could change the outcome.
-        if self.siblings.delays_change(&self.admission, self.now_tick) {
-            let cause =
-                self.siblings.wait_message().map(|message| format!(" ({message})")).unwrap_or_default();
-            let waits_for = format!("the other restored nodes to answer or to give way{cause}");
-            return Err(AdminError::UnderWay { waits_for });
-        }
-
         // Before a join, the joiner must be the only process of its data directory, and must answer at the address that
         // it claims. This leader's own address must be up to date too.
         if let AdminRequest::Join(joiner) = admin_request {
@@ -92,8 +83,10 @@ impl Membership {
         }
 
         // Choose the address to record. `check_own_address` says whether this node really answers at the address that
-        // it advertises. During an `init`, the first member in the command's list is this node.
-        let listed_by_init = self.pending_init().and_then(|init| init.members.first());
+        // it advertises.
+        let listed_by_init = self.pending_init().and_then(|init| {
+            init.members.iter().find(|member| member.incarnation == self.admission.incarnation())
+        });
         let address = match (self.address_evidence().check_own_address(), listed_by_init) {
             // The advertised address is usable.
             (Ok(()), _) => self.admission.local.process.address.clone(),

@@ -37,25 +37,11 @@ use self::callers::DialledClusters;
 pub use self::checks::HandshakeRefusal;
 pub(super) use self::log_summary::AdmissionLogSummary;
 pub(super) use self::shared::SharedAdmission;
-use super::lineage::RestoreLineage;
 use super::peers::{HandshakeRefusalCause, PeerHandshake, PeerTable};
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 use crate::wire::handshake::NodeProcess;
 use crate::wire::hello::MemberHello;
-
-/// What a restored node waits for before it serves.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SiblingWait {
-    /// The node waits for nothing, and serves.
-    #[default]
-    Nothing,
-    /// The node waits for an answer from each address on its command line.
-    Answers,
-    /// The node has found another restored cluster, or another cluster's node with its own id. It waits until only one
-    /// of the two is left.
-    Sibling,
-}
 
 /// The parts of a node's handshake that come from its settings and its process, and not from its log.
 #[derive(Clone, Debug)]
@@ -71,13 +57,6 @@ pub struct LocalHandshake {
     pub join: Vec<Address>,
 }
 
-impl LocalHandshake {
-    /// Returns whether the command line lists this address, with `--join` or `--peers`.
-    pub(super) fn is_on_command_line(&self, address: &Address) -> bool {
-        self.join.contains(address) || self.peers.values().any(|listed| listed == address)
-    }
-}
-
 /// The state from which handshakes are built and checked. Only `SharedAdmission` changes it.
 #[derive(Clone, Debug)]
 pub struct PeerAdmission {
@@ -91,14 +70,6 @@ pub struct PeerAdmission {
     memory: Option<u64>,
     /// The clusters that this node has found at its addresses while its log was empty.
     dialled_clusters: DialledClusters,
-    /// How new the backup was from which this log was restored, and whether the log has had a write since. `None` if
-    /// the log was not restored, or if this node does not know.
-    lineage: Option<RestoreLineage>,
-    /// What a restored node waits for before it serves. The same backup may have been restored on other machines too,
-    /// and only one of the resulting clusters may serve.
-    sibling_wait: SiblingWait,
-    /// Whether this cluster was restored, and another restored cluster has dialled this node recently.
-    has_restored_caller: bool,
     /// Whether this node has had no leader for longer than elections take, so that its configuration may be out of
     /// date.
     is_stranded: bool,
@@ -106,21 +77,13 @@ pub struct PeerAdmission {
 
 impl PeerAdmission {
     /// Creates the admission state of a starting node.
-    pub(super) fn new(
-        local: LocalHandshake,
-        log: AdmissionLogSummary,
-        peers: PeerTable,
-        lineage: Option<RestoreLineage>,
-    ) -> Self {
+    pub(super) fn new(local: LocalHandshake, log: AdmissionLogSummary, peers: PeerTable) -> Self {
         Self {
             local: Arc::new(local),
             log,
             peers,
             memory: None,
             dialled_clusters: DialledClusters::new(),
-            lineage,
-            sibling_wait: SiblingWait::Nothing,
-            has_restored_caller: false,
             is_stranded: false,
         }
     }
@@ -141,6 +104,11 @@ impl PeerAdmission {
         self.log.has_log().then_some(self.log.committed.era)
     }
 
+    /// Returns the cluster id and the restore epoch of this node's restored copy, if it holds one. No other process is told them.
+    pub fn restored_copy(&self) -> Option<(ClusterUuid, u32)> {
+        self.log.restored_copy
+    }
+
     /// Returns the id of the cluster from which this node's cluster was restored, if any.
     pub fn restored_from_cluster_id(&self) -> Option<ClusterUuid> {
         self.log.committed.restored_from_cluster_id()
@@ -150,16 +118,6 @@ impl PeerAdmission {
     pub fn is_removed(&self, id: NodeId) -> bool {
         // `closed` holds the node ids that may not join again.
         self.log.newest.closed.contains(&id)
-    }
-
-    /// Returns what this node waits for before it serves. Only a restored node waits.
-    pub fn sibling_wait(&self) -> SiblingWait {
-        self.sibling_wait
-    }
-
-    /// Returns what is known about the restore that this log began with, if there was a restore.
-    pub fn restore_lineage(&self) -> Option<RestoreLineage> {
-        self.lineage
     }
 
     /// Returns the bytes of memory that this node may use, if it knows of a limit.

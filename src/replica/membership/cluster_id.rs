@@ -36,8 +36,7 @@ impl Membership {
         self.admission.log.cluster_id
     }
 
-    /// Inspects a committed command just before it is applied to `map`, in case it is the id entry, or the first write
-    /// after a restore.
+    /// Inspects a committed command just before it is applied to `map`, in case it is the id entry.
     pub fn learn_cluster_id(
         &mut self,
         entry: &Entry,
@@ -45,12 +44,6 @@ impl Membership {
         raft: &mut Raft,
         effects: &mut impl MembershipEffects,
     ) {
-        // A log that was restored from a backup also tracks its first write since the restore. Until then, the node may
-        // give way to another restored cluster without losing data.
-        if !self.admission.may_have_writes_since_restore() {
-            self.admission.note_client_write(entry, map);
-        }
-
         if self.cluster_id().is_some() {
             return;
         }

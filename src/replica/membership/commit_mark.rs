@@ -81,11 +81,6 @@ impl CommitMarkTracker {
         self.written == self.applied
     }
 
-    /// Returns the index of the latest entry that was applied in its own term during this run.
-    pub(super) fn own_term_applied_index(&self) -> Option<Index> {
-        self.applied.map(|mark| mark.position.index)
-    }
-
     /// Records that entries up to `last` were just applied, while this node is in `term`.
     pub(super) fn on_applied(&mut self, last: &Entry, term: Term) {
         // Once the marked entry is applied again, Raft itself knows that the entry is committed.

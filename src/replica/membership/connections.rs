@@ -17,7 +17,6 @@
 //! - A *handshake* has two parts: the [hello](crate::wire::hello) and the *extension*.
 //! - A `contact` is a peer's handshake together with the connection on which it arrived.
 //! - A node *bootstraps* by writing the first entry of a new cluster's log.
-//! - A *restored* cluster was made from a backup. It may have [siblings](crate::replica::membership::siblings).
 //!
 //! # Raft messages
 //!
@@ -27,6 +26,7 @@
 //!
 //! - This node may be *suspended*, because another process runs from a copy of its data directory. Two processes must
 //!   not vote as one member, so all incoming messages are dropped.
+//! - This node may hold a [restored copy](crate::replica::membership::restored), which takes no part in Raft.
 //! - This node may have closed the connection, while messages from the peer are still queued. They are dropped.
 //! - This node may have restarted. It then holds back a leader's messages until that leader has confirmed that it has
 //!   an entry which this node knew to be committed (`commit_mark`).
@@ -53,7 +53,6 @@ use raftmap_storage::types::NodeId;
 use super::admission::HandshakeRefusal;
 use super::peers::ConnectionState;
 use super::{Membership, PeerHandshake};
-use crate::raft::membership::configuration::Address;
 use crate::raft::{EvictedEntries, Incarnation, Message, Raft};
 use crate::replica::effects::MembershipEffects;
 use crate::wire::handshake::PeerNote;
@@ -67,11 +66,6 @@ pub enum PeerEvent {
     Refused(PeerHandshake, HandshakeRefusal),
     /// This node has dialled a peer that it would admit. A connection may follow.
     Dialled(PeerHandshake),
-    /// A node has answered at this *seed* address, an address from the command line that is dialled whichever node is
-    /// there. If the node sent a handshake, the event for that handshake came first.
-    SeedAnswered(Address),
-    /// A node with this node's own id has answered at this seed address.
-    SeedAnsweredWithOwnId(Address),
     /// The connection to this peer has ended.
     Disconnected(NodeId),
     /// A connected peer has sent a *note*, a message outside of Raft.
@@ -88,22 +82,8 @@ impl Membership {
         evicted: &mut dyn EvictedEntries,
         effects: &mut impl MembershipEffects,
     ) {
-        // Any handshake, admitted or not, may come from a sibling or another restored cluster.
-        if let PeerEvent::Connected(contact) | PeerEvent::Refused(contact, _) | PeerEvent::Dialled(contact) =
-            &event
-        {
-            self.siblings.on_handshake(contact, &self.admission, self.now_tick);
-        }
-
         match event {
             PeerEvent::Dialled(contact) => self.record_dialled_cluster(&contact, effects),
-            PeerEvent::SeedAnswered(address) => self.siblings.on_seed_answered(&address),
-            PeerEvent::SeedAnsweredWithOwnId(address) => {
-                let needs_probe = self.siblings.begin_same_id_probe(&address);
-                if needs_probe {
-                    effects.probe_address(address);
-                }
-            }
             PeerEvent::Connected(contact) => self.on_connected(contact, raft, effects),
             PeerEvent::Refused(contact, refusal) => {
                 self.on_handshake_refused(&contact, refusal, effects);
@@ -115,15 +95,13 @@ impl Membership {
             PeerEvent::Note(id, note) => self.on_note(id, note, raft, evicted, effects),
         }
 
-        // The event may have shown that a cluster exists, or whether this node serves, waits or stops for a sibling.
-        // Act on that, and then bring this node's own handshake up to date.
+        // The event may have shown that a cluster exists. Note that, and bring this node's own handshake up to date.
         self.note_existing_cluster(raft, effects);
-        self.resolve_restored_sibling_conflicts(raft, effects);
         self.refresh_from_raft(raft, effects);
     }
 
     /// Handles a new connection that the network has admitted.
-    fn on_connected(
+    pub(super) fn on_connected(
         &mut self,
         contact: PeerHandshake,
         raft: &mut Raft,
@@ -140,7 +118,7 @@ impl Membership {
         peer.mark_to_compare = None;
 
         let is_admitted = self.admit_or_close(&contact, effects);
-        if !is_admitted {
+        if !is_admitted || self.holds_restored_copy() {
             return;
         }
 
@@ -173,8 +151,6 @@ impl Membership {
 
         // Remember the peer's data directory, so that a change of directory is noticed.
         self.record_peer_start(contact, effects);
-        // A member that has joined a restored cluster learns from its peers how new the backup was, the *restore base*.
-        self.learn_restore_base(contact, effects);
 
         let peer = self.admission.peer_mut(contact.id);
         peer.contact = Some(contact.clone());
@@ -220,10 +196,10 @@ impl Membership {
         }
     }
 
-    /// Returns whether messages from `peer` are accepted. They are dropped while this node is suspended, and after this
-    /// node has closed the connection.
+    /// Returns whether messages from `peer` are accepted. They are dropped while this node is suspended or holds a
+    /// restored copy, and after this node has closed the connection.
     pub fn accepts_messages_from(&self, peer: NodeId) -> bool {
-        if self.admission.is_suspended_cached() {
+        if self.admission.is_suspended_cached() || self.holds_restored_copy() {
             return false;
         }
 

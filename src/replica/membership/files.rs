@@ -5,11 +5,11 @@
 //! | `CLUSTER` | that this node knows of a cluster, and the id of that cluster                    |
 //! | `COMMIT`  | the *commit mark*: a recent entry that is known to be committed                  |
 //! | `FENCED`  | why this node must not start again                                               |
-//! | `LINEAGE` | what a restored data directory was made from                                     |
 //! | `PEERS`   | the data directory that each peer last used                                      |
 //! | `SCRUB`   | the position of the *scrub*, which reads all tables in the background for damage |
 //!
-//! `records` describes `RAFTMAP-SEEN` and `RAFTMAP-LEADERS`, and [`ChangedKeys`] describes `RAFTMAP-CHANGED`.
+//! `records` describes `RAFTMAP-SEEN` and `RAFTMAP-LEADERS`, [`ChangedKeys`] describes `RAFTMAP-CHANGED`, and
+//! [`RestoreRecord`] describes `RAFTMAP-RESTORED`.
 //!
 //! This module only converts between values and bytes. `FENCED` is text. Each other file begins with a magic and ends
 //! with a BLAKE3 hash. `storage/FORMAT.md` has the layouts.
@@ -25,7 +25,7 @@ use raftmap_storage::types::{DiskId, Entry, Index, NodeId, Position};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::lineage::RestoreLineage;
+use super::restored::RestoreRecord;
 use crate::codec;
 use crate::kv::ChangedKeys;
 use crate::raft::membership::configuration::ClusterUuid;
@@ -63,8 +63,8 @@ pub enum StateFileWrite {
     Cluster(ClusterRecord),
     /// `FENCED`, with the reason: durable before the node exits.
     Fenced(String),
-    /// `LINEAGE`: durable before the node goes on.
-    Lineage(RestoreLineage),
+    /// `RAFTMAP-RESTORED`: durable before the node goes on.
+    Restored(RestoreRecord),
     /// `COMMIT`: written in the background.
     Commit {
         /// The committed entry to record.

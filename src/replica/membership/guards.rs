@@ -1,19 +1,16 @@
 //! Connects the guards against an operator's mistakes to Raft and to the effects.
 //!
-//! The guards are `addresses`, `siblings` and `commit_mark`. Each keeps its state private, reads the
+//! The guards are `addresses` and `commit_mark`. Each keeps its state private, reads the
 //! [admission state](super::PeerAdmission) as its view of the node, and returns a decision. This file carries the
 //! decisions out: it starts probes, sends notes, writes state files and stops the node.
 
 use std::net::SocketAddr;
 
-use raftmap_storage::types::{Entry, Index, NodeId, Term};
+use raftmap_storage::types::{Entry, NodeId, Term};
 
 use super::addresses::AddressEvidence;
 use super::commit_mark::COMMIT_FILE_WRITE_INTERVAL_TICKS;
-use super::files::{StateFileError, StateFileWrite};
-use super::lineage::RestoreLineage;
-use super::peers::PeerHandshake;
-use super::siblings::SiblingStop;
+use super::files::StateFileWrite;
 use super::{AddressProbeResult, Membership};
 use crate::raft::membership::configuration::Address;
 use crate::raft::{EntryLookup, EvictedEntries, Incarnation, Message, Raft, RoleKind};
@@ -44,9 +41,6 @@ impl Membership {
         responder: AddressProbeResult,
         effects: &mut impl MembershipEffects,
     ) {
-        // A restored node also probes, to find out whether another cluster's node uses its id (see `siblings`).
-        self.siblings.on_same_id_probe(&address, &responder, &self.admission);
-
         self.addresses.record_probe(address, responder, self.now_tick);
         self.check_addresses(effects);
     }
@@ -81,104 +75,6 @@ impl Membership {
     /// Returns the socket address from which a peer is connected.
     pub fn socket_of(&self, peer: NodeId) -> Option<SocketAddr> {
         Some(self.admission.connected_peer(peer)?.socket)
-    }
-}
-
-/// The siblings, and the file `LINEAGE`.
-impl Membership {
-    /// Decides whether a restored node serves, waits or stops, given the other restored clusters that it knows of. Runs
-    /// on every tick, and after every event about a peer.
-    pub(super) fn resolve_restored_sibling_conflicts(
-        &mut self,
-        raft: &Raft,
-        effects: &mut impl MembershipEffects,
-    ) {
-        // A configuration's `era` counts the restores.
-        let is_restored = raft.configuration().era > 0;
-        let has_stopped = self.fault.is_some();
-        if !is_restored || has_stopped {
-            return;
-        }
-
-        // Bring up to date the facts on which the decision rests: this node's log, and the other clusters.
-        self.refresh_from_raft(raft, effects);
-        self.admission.note_configuration_change(raft.configuration());
-        self.siblings.expire(&self.admission, self.now_tick);
-        self.admission.set_has_restored_caller(self.siblings.has_caller());
-
-        // Decide.
-        self.update_sibling_wait();
-        self.stop_if_outranked(raft, effects);
-        if self.fault.is_none()
-            && let Some(lineage) = self.admission.lineage_for_serving()
-        {
-            self.store_lineage(lineage, effects);
-        }
-
-        // Publish the outcome, so that handshakes report it.
-        self.refresh_from_raft(raft, effects);
-    }
-
-    /// Decides whether this node serves, and tells the network.
-    pub(super) fn update_sibling_wait(&mut self) {
-        let wait = self.siblings.update_wait(&self.admission, self.now_tick);
-        self.admission.set_sibling_wait(wait);
-    }
-
-    /// Stops this node if a sibling goes on in its place.
-    fn stop_if_outranked(&mut self, raft: &Raft, effects: &mut impl MembershipEffects) {
-        // Stop only once the whole log is applied, because an entry that is not applied yet may be a write.
-        let last_index = raft.last_index();
-        if self.commit_marks.own_term_applied_index() != Some(last_index) {
-            return;
-        }
-
-        match self.siblings.decide_stop(&self.admission, last_index, self.quarantine.as_ref()) {
-            Some(SiblingStop::GiveWay { lineage, message }) => {
-                // On a full disk, a later tick tries again.
-                let is_stored = self.store_lineage(lineage, effects);
-                if is_stored {
-                    self.fault = Some(StopReason::GaveWay(message));
-                }
-            }
-            Some(SiblingStop::Fence { message }) => self.fence(&message, effects),
-            None => {}
-        }
-    }
-
-    /// Prepares for a snapshot at the applied index `index`. Returns `false` if the disk is full, and the snapshot must
-    /// wait.
-    pub fn prepare_for_snapshot(&mut self, index: Index, effects: &mut impl MembershipEffects) -> bool {
-        let Some(lineage) = self.admission.lineage_for_snapshot(index) else { return true };
-        self.store_lineage(lineage, effects)
-    }
-
-    /// Gives a lineage to a member that has joined after the restore, from the handshake of a peer of its cluster.
-    pub(super) fn learn_restore_base(
-        &mut self,
-        contact: &PeerHandshake,
-        effects: &mut impl MembershipEffects,
-    ) {
-        if let Some(lineage) = self.admission.lineage_from_peer(contact) {
-            self.admission.set_lineage(lineage);
-            self.store_lineage(lineage, effects);
-        }
-    }
-
-    /// Writes `LINEAGE`, and returns whether that succeeded. Handshakes report the new content only after it is
-    /// durable.
-    fn store_lineage(&mut self, lineage: RestoreLineage, effects: &mut impl MembershipEffects) -> bool {
-        if !self.siblings.may_store_lineage(self.now_tick) {
-            return false;
-        }
-
-        let stored = effects.store_state_file(StateFileWrite::Lineage(lineage));
-        match &stored {
-            Ok(()) => self.admission.set_lineage(lineage),
-            Err(StateFileError::NoSpace) => self.siblings.on_disk_full(self.now_tick),
-            Err(StateFileError::Failed(why)) => self.fault = Some(StopReason::Storage(why.clone())),
-        }
-        stored.is_ok()
     }
 }
 

@@ -10,7 +10,8 @@
 //!
 //! The node refuses writes until all initial members vote, because an earlier write would be on only one disk.
 //!
-//! A *standalone* node, such as a private map, was given neither an id nor members. It takes step 2 by itself.
+//! A *standalone* node, such as a private map, was given neither an id nor members. It takes step 2 by itself. A
+//! [restored](super::restored) node has its log already, and takes the other steps.
 
 use bytes::Bytes;
 
@@ -44,7 +45,9 @@ impl Membership {
 
     /// Returns this node's progress in bootstrapping or joining.
     pub(super) fn bootstrap_state(&self, raft: &Raft) -> BootstrapState {
-        if self.pending_init().is_some() {
+        if self.holds_restored_copy() {
+            BootstrapState::Restored
+        } else if self.pending_init().is_some() {
             BootstrapState::Initializing
         } else if raft.is_bootstrapped() {
             BootstrapState::HasLog
@@ -80,20 +83,41 @@ impl Membership {
         }
 
         // Store the request before the log exists, so that a restart can finish the job.
-        let record = ClusterRecord { init: Some(init), ..ClusterRecord::default() };
-        match effects.store_state_file(StateFileWrite::Cluster(record.clone())) {
-            Ok(()) => self.cluster_file.set_stored(record),
-            Err(StateFileError::NoSpace) => return Err(format!("the disk of node {} is full", own.id)),
-            Err(StateFileError::Failed(why)) => {
-                self.fault = Some(StopReason::Storage(why.clone()));
-                return Err(why);
-            }
-        }
+        self.store_init_request(init, effects)?;
 
         tracing::info!("bootstrapping a new cluster for `admin::init`");
         self.bootstrap(raft);
         self.refresh_from_raft(raft, effects);
         Ok(())
+    }
+
+    /// Syncs the request of `init` to `CLUSTER`. The error is the reason for `init`.
+    pub(super) fn store_init_request(
+        &mut self,
+        init: ClusterInitRequest,
+        effects: &mut impl MembershipEffects,
+    ) -> Result<(), String> {
+        let record =
+            ClusterRecord { init: Some(init), ..self.cluster_file.record().cloned().unwrap_or_default() };
+        self.store_for_init(StateFileWrite::Cluster(record.clone()), effects)?;
+        self.cluster_file.set_stored(record);
+        Ok(())
+    }
+
+    /// Writes a file that records a decision of `init`. The error is the reason for `init`.
+    pub(super) fn store_for_init(
+        &mut self,
+        file: StateFileWrite,
+        effects: &mut impl MembershipEffects,
+    ) -> Result<(), String> {
+        match effects.store_state_file(file) {
+            Ok(()) => Ok(()),
+            Err(StateFileError::NoSpace) => Err(format!("the disk of node {} is full", self.node_id())),
+            Err(StateFileError::Failed(why)) => {
+                self.fault = Some(StopReason::Storage(why.clone()));
+                Err(why)
+            }
+        }
     }
 
     /// Returns the request of `init` that this node is carrying out. Returns `None` once all initial members vote.

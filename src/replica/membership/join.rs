@@ -236,7 +236,7 @@ impl Membership {
         raft: &Raft,
         effects: &mut (impl MembershipEffects + MeasurementEffects),
     ) {
-        if self.now_tick < self.join.next_check_tick {
+        if self.now_tick < self.join.next_check_tick || self.holds_restored_copy() {
             return;
         }
 
@@ -599,13 +599,14 @@ impl Membership {
                 effects.keep_quarantine();
             }
             Some(quarantine) if quarantine.cluster_id == self.cluster_id() => effects.delete_quarantine(),
-            // The files come from a second restore of the same lost cluster, which stopped in favour of this cluster.
-            // This cluster has all their entries.
-            Some(quarantine) if self.admission.covers_quarantine(&quarantine) => effects.delete_quarantine(),
+            Some(QuarantinedFiles { duplicate_of: Some(id), .. }) if self.cluster_id() == Some(id) => {
+                effects.delete_quarantine()
+            }
             Some(_) => {
                 tracing::warn!(
                     dir = %self.dir,
-                    "the files in `damaged` stay: they are not known to be of this cluster"
+                    "the files in `damaged` stay: they are not known to be of this cluster; delete them once you \
+                     have checked the data, because they keep this node from being rebuilt after damage"
                 )
             }
             None => {}

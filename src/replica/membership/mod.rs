@@ -10,6 +10,7 @@
 //! 1. *Admission*: the node exchanges handshakes with each peer, and refuses peers of other clusters (`admission`).
 //! 2. *Bootstrap*: if the node is *empty*, which means that it has no log, `init` may ask it to write the first entries of
 //!    a new log (`init`). The new cluster gets a [cluster id](crate::replica::membership::cluster_id).
+//!    `init` also founds a cluster on a node that was restored from a backup (`restored`).
 //! 3. *Join*: if a cluster exists, the node asks the leader to add it instead (`join`).
 //! 4. If a peer proves that this node's log conflicts with the cluster's log, the node is *fenced*: it stops, keeps its
 //!    files, and refuses to start again.
@@ -49,16 +50,15 @@ mod guards;
 pub mod id_entry;
 mod init;
 mod join;
-pub mod lineage;
 mod peer_errors;
 pub(crate) mod peers;
 mod records;
 mod refresh;
 mod repair;
 mod resources;
+pub mod restored;
 pub(crate) mod revocation;
 mod roster;
-pub(crate) mod siblings;
 mod start;
 mod status;
 #[cfg(test)]
@@ -71,7 +71,7 @@ use raftmap_storage::types::NodeId;
 pub use self::addresses::AddressProbeResult;
 use self::addresses::AddressProbeTracker;
 use self::admission::SharedAdmission;
-pub use self::admission::{HandshakeRefusal, LocalHandshake, PeerAdmission, SiblingWait};
+pub use self::admission::{HandshakeRefusal, LocalHandshake, PeerAdmission};
 use self::cluster_file::ClusterFile;
 use self::commit_mark::CommitMarkTracker;
 pub use self::connections::PeerEvent;
@@ -82,8 +82,8 @@ pub use self::join::{LeaderResponse, RequestToLeader};
 pub use self::peers::{HandshakeRefusalCause, PeerHandshake};
 use self::records::StoredRecords;
 pub use self::repair::{MemberRecord, QuarantinedFiles, check_may_quarantine};
+use self::restored::RestoreRecord;
 use self::roster::Roster;
-use self::siblings::Siblings;
 pub use self::start::{MembershipSettings, RecoveredMembership};
 pub use self::status::NotServing;
 use crate::replica::effects::MembershipEffects;
@@ -115,6 +115,8 @@ pub struct Membership {
     new_cluster: NewCluster,
     /// Whether this process has bootstrapped the log, with no other voter.
     bootstrapped_alone: bool,
+    /// The record of this node's [restored copy](restored), as long as the node waits for `init`.
+    restored: Option<RestoreRecord>,
 
     // Joining an existing cluster.
     /// This node's progress in joining its cluster.
@@ -129,8 +131,6 @@ pub struct Membership {
     commit_marks: CommitMarkTracker,
     /// What this node has stored in order to notice a rollback.
     records: StoredRecords,
-    /// What this node knows of other clusters that were restored from the same lost cluster.
-    siblings: Siblings,
 }
 
 impl Membership {

@@ -48,6 +48,7 @@ impl LogHistory {
             bootstrapped_alone: self.bootstrapped_alone,
             leader: raft.soft_state().leader,
             is_in_startup_check: raft.is_in_startup_check(),
+            restored_copy: None,
         }
     }
 }
@@ -82,8 +83,12 @@ impl Membership {
 
     /// Summarizes the log as it is now.
     pub(super) fn current_log_summary(&self, raft: &Raft) -> AdmissionLogSummary {
-        // Look up the positions only if a configuration has changed.
         let before = &self.admission.log;
+        if self.holds_restored_copy() {
+            return before.clone();
+        }
+
+        // Look up the positions only if a configuration has changed.
         let is_unchanged = Arc::ptr_eq(&before.newest, raft.configuration())
             && Arc::ptr_eq(&before.committed, raft.newest_irrevocable_configuration());
         let positions =

@@ -8,7 +8,6 @@
 use raftmap_storage::types::{DiskId, Index};
 
 use super::admission::dialling::can_be_dialled;
-use super::lineage::RestoreLineage;
 use crate::raft::Leadership;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 
@@ -17,8 +16,8 @@ use crate::raft::membership::configuration::{Address, ClusterUuid};
 pub struct QuarantinedFiles {
     /// The cluster id in the quarantined files, if it can still be read.
     pub cluster_id: Option<ClusterUuid>,
-    /// The quarantined `LINEAGE`, if the files belong to a restored cluster.
-    pub lineage: Option<RestoreLineage>,
+    /// The cluster that was founded on the same data, if the files are a restored copy that `init` has set aside.
+    pub duplicate_of: Option<ClusterUuid>,
     /// The last index that the files show to be committed, and the leadership that wrote it.
     pub committed: Option<(Index, Leadership)>,
 }

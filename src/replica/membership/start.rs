@@ -13,18 +13,17 @@ use raftmap_storage::boots::Boot;
 use raftmap_storage::types::NodeId;
 
 use super::addresses::AddressProbeTracker;
-use super::admission::{LocalHandshake, PeerAdmission, SharedAdmission};
+use super::admission::{AdmissionLogSummary, LocalHandshake, PeerAdmission, SharedAdmission};
 use super::cluster_file::ClusterFile;
 use super::commit_mark::CommitMarkTracker;
 use super::files::{ClusterRecord, PeerStartRecords};
 use super::join::JoinState;
-use super::lineage::RestoreLineage;
 use super::peers::PeerTable;
 use super::records::StoredRecords;
 use super::refresh::LogHistory;
 use super::repair::QuarantinedFiles;
+use super::restored::RestoreRecord;
 use super::roster::Roster;
-use super::siblings::Siblings;
 use super::{Membership, NewCluster};
 use crate::raft::membership::request::JoinerWantedRole;
 use crate::raft::{Incarnation, Leaderships, NodeRunId, Raft, Witnessed};
@@ -47,9 +46,6 @@ pub struct MembershipSettings {
     pub new_cluster: NewCluster,
     /// Whether the node bootstraps by itself if its directory is new.
     pub is_standalone: bool,
-    /// The ticks for which the only voter of a restored cluster waits for answers from its peers' addresses before it
-    /// serves.
-    pub startup_wait_ticks: u32,
 }
 
 /// The state that a node finds in its data directory at startup, besides the log.
@@ -69,9 +65,8 @@ pub struct RecoveredMembership {
     pub last_starts: PeerStartRecords,
     /// The files that were set aside so that the leader could rebuild this node, if any.
     pub quarantine: Option<QuarantinedFiles>,
-    /// How new the backup was from which this log was restored, and whether the log has had a write since. This is the
-    /// file `LINEAGE`, brought up to date with the log. Only a member of a restored cluster has that file.
-    pub lineage: Option<RestoreLineage>,
+    /// The content of `RAFTMAP-RESTORED`, if the node must wait for `init`.
+    pub restored: Option<RestoreRecord>,
 }
 
 impl Membership {
@@ -101,10 +96,11 @@ impl Membership {
         }));
 
         // Build the state from which handshakes are made and checked.
-        let log = history.summarize(raft, raft.configuration_positions());
-        let admission =
-            PeerAdmission::new(settings.local, log, PeerTable::new(found.last_starts), found.lineage);
-        let siblings = Siblings::new(&admission, settings.startup_wait_ticks.into());
+        let log = match found.restored {
+            Some(_) => AdmissionLogSummary::for_restored_copy(raft.configuration()),
+            None => history.summarize(raft, raft.configuration_positions()),
+        };
+        let admission = PeerAdmission::new(settings.local, log, PeerTable::new(found.last_starts));
 
         let mut membership = Self {
             admission: SharedAdmission::new(admission),
@@ -115,12 +111,12 @@ impl Membership {
             quarantine: found.quarantine,
             new_cluster: settings.new_cluster,
             bootstrapped_alone: false,
+            restored: found.restored,
             join: JoinState::new(settings.wanted_role, joins),
             addresses: AddressProbeTracker::new(settings.listen),
             roster: Roster::new(settings.listed, joins),
             commit_marks: CommitMarkTracker::new(found.commit_mark),
             records: StoredRecords::new(found.boot.is_suspect, raft.highest_boot_count()),
-            siblings,
         };
 
         // A crash may have come between storing the request of `init` and writing the log.
@@ -130,8 +126,9 @@ impl Membership {
             membership.admission.set_log(summary);
         }
 
-        // A node that was restored from a backup may have to wait for its peers before it serves.
-        membership.update_sibling_wait();
+        if let Some(advice) = membership.describe_restored_copy() {
+            tracing::warn!("{advice}");
+        }
 
         raft.set_cluster_id(membership.cluster_id());
         raft.set_start_record(found.boot.is_suspect, found.boot.is_stored);

@@ -5,8 +5,7 @@
 //!
 //! - The command `init` begins a cluster with one voter, and then adds the other initial members. The cluster serves
 //!   once they all vote.
-//! - A node that was *restored* from a backup waits while another node that was restored from the same cluster, a
-//!   [sibling](crate::replica::membership::siblings), may be serving.
+//! - A node that holds a [restored copy](crate::replica::membership::restored) waits for `init`.
 
 use raftmap_storage::types::NodeId;
 
@@ -23,7 +22,7 @@ pub enum NotServing {
     NoClusterId,
     /// `init` has bootstrapped the cluster, and this node is its only voter so far.
     Initializing,
-    /// This node is the only voter of a restored cluster, and another restored node may be serving.
+    /// This node holds a restored copy, and waits for `init`.
     Restored,
 }
 
@@ -33,15 +32,15 @@ impl Membership {
         if self.awaits_initial_promotions(raft) {
             return Some(NotServing::Initializing);
         }
-        if self.siblings.wait_message().is_some() {
+        if self.holds_restored_copy() {
             return Some(NotServing::Restored);
         }
         let awaits_id = self.cluster_id().is_none() && raft.configuration().cluster_id().is_some();
         awaits_id.then_some(NotServing::NoClusterId)
     }
 
-    /// Describes the operator's step without which no leader will serve this node's clients: `init` for a new node, or
-    /// the start of the other members for a restored one. Returns `None` for any other node.
+    /// Describes the operator's step without which no leader will serve this node's clients: `init`, for a new or a
+    /// restored node. Returns `None` for any other node.
     pub fn describe_wait_for_operator(&self, raft: &Raft) -> Option<String> {
         // A joiner that a leader keeps waiting has no log either, but has found its cluster.
         if self.bootstrap_state(raft) == BootstrapState::AwaitsInit && !self.is_joining() {
@@ -51,14 +50,14 @@ impl Membership {
                 self.node_id()
             ));
         }
-        self.siblings.wait_message().map(String::from)
+        self.describe_restored_copy()
     }
 
     /// Describes what keeps this node out of its cluster, for its status. Returns `None` if nothing does.
     pub fn reason_not_in_cluster(&self, raft: &Raft) -> Option<String> {
         self.describe_second_process()
             .or_else(|| self.describe_suspect_wait(raft))
-            .or_else(|| self.siblings.wait_message().map(String::from))
+            .or_else(|| self.describe_restored_copy())
             .or_else(|| self.describe_init_wait(raft))
             .or_else(|| self.describe_missing_static_voters(raft))
             .or_else(|| self.describe_outdated_peer(raft))
@@ -148,11 +147,11 @@ impl Membership {
         let unreached = members.filter(|id| *id != self.node_id() && !self.is_connected_peer(*id));
 
         RosterReport {
-            mismatches: self.roster.mismatches(configuration),
+            mismatches: self.roster.mismatches(&self.admission.log.newest),
             unreached: unreached.map(|id| id.0).collect(),
             impaired: impaired.iter().map(|id| id.0).collect(),
             displaced: displaced_voters(raft),
-            found_at_address: if raft.is_bootstrapped() {
+            found_at_address: if self.admission.log.has_log() {
                 Vec::new()
             } else {
                 self.address_evidence().peers_found_at_address()
@@ -182,6 +181,7 @@ impl Membership {
             state,
             advises_join: false,
             is_learner,
+            restored: self.restored.as_ref().map(|record| Box::new(record.copy.clone())),
         }
     }
 }

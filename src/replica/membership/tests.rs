@@ -9,7 +9,6 @@ use raftmap_storage::types::{
 };
 
 use super::files::{ClusterRecord, PeerStartRecord, PeerStartRecords, StateFileError};
-use super::lineage::RestoreLineage;
 use super::*;
 use crate::kv::Limits;
 use crate::raft::entry::{BootstrapEntry, no_op_payload};
@@ -33,7 +32,7 @@ mod commit_mark;
 mod fencing;
 mod guards;
 mod incarnations;
-mod siblings;
+mod restored;
 mod without_id;
 
 /// Two cluster ids.
@@ -217,7 +216,6 @@ impl NodeSetup {
                 limits: Limits::default().encode().unwrap().into(),
             },
             is_standalone: self.is_standalone,
-            startup_wait_ticks: 2 * ELECTION_TICKS,
         };
         Membership::new(settings, self.recovered.clone(), raft)
     }

@@ -38,8 +38,7 @@ impl Membership {
         self.check_addresses(effects);
         self.add_initial_members(raft, effects);
 
-        // Decide whether a node restored from a backup may serve, and ask the leader to add this node if necessary.
-        self.resolve_restored_sibling_conflicts(raft, effects);
+        // Ask the leader to add this node if necessary.
         self.check_own_membership(raft, effects);
         if self.roster.is_joining && self.join.has_reached_role && self.reason_not_dependable(raft).is_none()
         {
@@ -63,9 +62,7 @@ impl Membership {
 
     /// Returns whether the next tick may have work to do, so that the replica must not skip it.
     pub fn needs_next_tick(&self) -> bool {
-        let is_adding_first_members = self.pending_init().is_some();
-        let waits_after_restore = self.siblings.wait_message().is_some();
-        is_adding_first_members || waits_after_restore
+        self.pending_init().is_some()
     }
 
     /// Returns whether ticks have no effect until the next input: no other node is known, and the configuration and the
@@ -88,7 +85,8 @@ impl Membership {
 
     /// Returns whether Raft must not be ticked. While another process runs from a copy of this data directory, no
     /// timeout may end the *startup check*, in which a starting node asks the voters whether its directory is stale.
+    /// A restored copy must not elect itself.
     pub fn is_held_at_startup(&self, raft: &Raft) -> bool {
-        self.admission.is_suspended_cached() && raft.is_in_startup_check()
+        self.holds_restored_copy() || (self.admission.is_suspended_cached() && raft.is_in_startup_check())
     }
 }

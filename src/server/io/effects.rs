@@ -229,7 +229,7 @@ impl<F: Fs> MembershipEffects for ProductionEffects<F> {
             // These must be written on return. All others are written in the background.
             StateFileWrite::Cluster(_)
             | StateFileWrite::Fenced(_)
-            | StateFileWrite::Lineage(_)
+            | StateFileWrite::Restored(_)
             | StateFileWrite::Boot { .. }
             | StateFileWrite::Acknowledged(_) => {
                 return self.files.store(&file);

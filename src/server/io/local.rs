@@ -151,6 +151,10 @@ struct LocalConnection {
 
 impl LocalServer for LocalConnection {
     fn cluster_info(&self) -> ServerClusterInfo {
+        // The client of an empty node uses any cluster at the node's addresses. That of a trial restore must not use production.
+        if let Some((id, era)) = self.shared.admission().and_then(|admission| admission.restored_copy()) {
+            return ServerClusterInfo { cluster: Some(id), era: Some(era) };
+        }
         ServerClusterInfo { cluster: self.shared.cluster_id(), era: self.shared.restore_epoch() }
     }
 

@@ -97,6 +97,7 @@ impl ClientPermissions {
             RequestBody::Image { .. }
             | RequestBody::Part { .. }
             | RequestBody::Init(_)
+            | RequestBody::InitRestored(_)
             | RequestBody::AdminRequest(
                 AdminRequest::Remove(_)
                 | AdminRequest::Allow(_)

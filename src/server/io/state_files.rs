@@ -4,12 +4,11 @@
 //! |-----------|--------------------------------------------------------|-------------------------------|
 //! | `CLUSTER` | the cluster id, and that this node has heard of one    | durably                       |
 //! | `FENCED`  | why this node refuses to start                         | durably                       |
-//! | `LINEAGE` | what a restored cluster was restored from              | durably                       |
 //! | `COMMIT`  | the *commit mark*: an entry known to be committed      | in place; a failure is logged |
 //! | `SCRUB`   | how far the background check of the tables has come    | in place; a failure is logged |
 //! | `PEERS`   | each peer's data directory and its count of starts     | replaced; a failure is logged |
 //!
-//! A member also keeps the files that `membership::records` lists.
+//! A member also keeps the files that `membership::records` lists. A restore leaves `RAFTMAP-RESTORED`, which is written durably.
 //!
 //! A file is either *replaced*, by renaming a synced temporary file, or *overwritten* in place, which needs no disk
 //! space. All files but `PEERS` name the disk id (see `replica::membership::peers`) of their data directory. A file
@@ -27,7 +26,7 @@ use std::sync::{Arc, Mutex};
 use raftmap_storage::fs::{File, Fs, read_exact_at, write_all_at};
 use raftmap_storage::names::{
     CHANGED_KEYS_FILE, CLUSTER, COMMIT, FENCED, LEADERSHIPS_FILE, LOG_CLOCK_FILE, MEMBER_NOTE_FILE, PEERS,
-    RESTORE_LINEAGE_FILE, SCRUB_PROGRESS_FILE, WITNESS_FILE,
+    RESTORED_FILE, SCRUB_PROGRESS_FILE, WITNESS_FILE,
 };
 use raftmap_storage::os::Interruption;
 use raftmap_storage::types::{ClusterId, DiskId};
@@ -40,7 +39,7 @@ use crate::replica::membership::files::{
     self, COMMIT_MARK_BYTES, ClusterRecord, PeerStartRecords, STATE_FILE_BYTES_MAX, StateFileError,
     StateFileWrite,
 };
-use crate::replica::membership::lineage::RestoreLineage;
+use crate::replica::membership::restored::RestoreRecord;
 use crate::replica::stop::chain;
 use crate::replica::tables::damage::ScrubResumeMark;
 use crate::replica::wall_clock::file::encode_clock_file;
@@ -51,7 +50,7 @@ use crate::wire::cluster::CommittedEntryFingerprint;
 
 /// The files that cannot be rebuilt after their loss. The node *holds* them: it keeps their content in memory, and
 /// writes a file again if another program deletes it. None of them is overwritten in place.
-const HELD_FILES: [&str; 3] = [boots::FILE_NAME, CLUSTER, RESTORE_LINEAGE_FILE];
+const HELD_FILES: [&str; 3] = [boots::FILE_NAME, CLUSTER, RESTORED_FILE];
 
 /// Access to the state files of one open data directory. Every read and write blocks on the disk.
 #[derive(Clone)]
@@ -140,7 +139,7 @@ impl<F: Fs> StateFiles<F> {
     /// Writes one file, in the way that its kind requires.
     ///
     /// # Errors
-    /// `CLUSTER`, `FENCED` or `LINEAGE` was not written: see [`StateFileError`]. The node can do without the other
+    /// `CLUSTER`, `FENCED` or `RAFTMAP-RESTORED` was not written: see [`StateFileError`]. The node can do without the other
     /// files, so a failure to write them is only logged.
     pub fn store(&self, file: &StateFileWrite) -> Result<(), StateFileError> {
         match file {
@@ -148,8 +147,8 @@ impl<F: Fs> StateFiles<F> {
             StateFileWrite::Fenced(why) => {
                 self.replace_durably(FENCED, &files::encode_fenced_file(self.disk, why))?
             }
-            StateFileWrite::Lineage(lineage) => {
-                self.replace_durably(RESTORE_LINEAGE_FILE, &lineage.encode(self.disk))?
+            StateFileWrite::Restored(record) => {
+                self.replace_durably(RESTORED_FILE, &record.encode(self.disk))?
             }
             StateFileWrite::Commit { mark, sync } => {
                 // The replica decides whether this mark must be synced.
@@ -413,15 +412,15 @@ pub(crate) fn read_stored_leaderships(
     Ok(bytes.and_then(|bytes| files::decode_leaderships_file(&bytes, disk)))
 }
 
-/// Reads `LINEAGE` in the data directory `dir`, whose id is `disk`. Returns `None` if the file is missing, corrupt or
-/// of another directory. A restored log must then be assumed to have been written to since the restore.
-pub(crate) fn read_restore_lineage(
+/// Reads `RAFTMAP-RESTORED` in the data directory `dir`, whose id is `disk`. Returns `None` if the file is missing, corrupt or
+/// of another directory.
+pub(crate) fn read_restore_record(
     fs: &impl Fs,
     dir: &Path,
     disk: DiskId,
-) -> io::Result<Option<RestoreLineage>> {
-    let Some(bytes) = read_state_file(fs, dir, RESTORE_LINEAGE_FILE)? else { return Ok(None) };
-    Ok(content_if_of_disk(RestoreLineage::decode(&bytes), disk))
+) -> io::Result<Option<RestoreRecord>> {
+    let Some(bytes) = read_state_file(fs, dir, RESTORED_FILE)? else { return Ok(None) };
+    Ok(content_if_of_disk(RestoreRecord::decode(&bytes), disk))
 }
 
 /// Returns why the node in `dir` was *fenced*, or `None` if it was not. A fenced node refuses to start, because its log

@@ -38,7 +38,6 @@ use crate::raft::SoftState;
 use crate::replica::cluster_view::ClusterView;
 use crate::replica::log::writer::LogWriter;
 use crate::replica::machine::Replica;
-use crate::replica::membership::SiblingWait;
 use crate::replica::stop::StopReason;
 use crate::server::error::StartError;
 use crate::server::io::cluster_name::ClusterName;
@@ -450,14 +449,10 @@ fn start_network<F: Fs>(
     peers.revoke(&replica.raft().configuration().revoked);
 
     // Dial the known members, and look for further peers at the *seeds*, the configured addresses at which any node may
-    // answer. A restored node does not serve until all seeds have answered, so it dials them without the usual delay.
+    // answer.
     effects::set_dial_addresses(&peers, &admission);
     let seeds = admission.seed_addresses().iter().map(|address| address.as_str().into()).collect();
-    if admission.sibling_wait() == SiblingWait::Answers {
-        peers.seek_peers_without_delay(seeds);
-    } else {
-        peers.seek(seeds);
-    }
+    peers.seek(seeds);
 
     Ok(RunningNetwork { peers, identity_reloader, prober })
 }

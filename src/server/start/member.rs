@@ -7,7 +7,7 @@ use tokio::runtime::Handle;
 use super::assemble::{self, BoundNetwork};
 use super::blocking::open_on_blocking_thread;
 use super::directory::{self, StartFuture};
-use super::{preflight, repair, restored};
+use super::{preflight, repair};
 use crate::server::error::StartError;
 use crate::server::io::node_state::lock;
 use crate::server::options::NodeOptions;
@@ -16,19 +16,7 @@ use crate::server::running::RunningNode;
 impl RunningNode {
     /// Begins to start a member on the real file system.
     pub(crate) fn start(options: NodeOptions) -> StartFuture<Self> {
-        let first = directory::start_in_directory(options, Self::start_on);
-        Box::pin(async move {
-            let node = first.await?;
-            if !restored::yields_to_sibling_cluster(&node).await {
-                return Ok(node);
-            }
-
-            // The node was restored from a backup, and has stopped in favour of another restored node. The second start
-            // moves its files aside, and joins that node's cluster.
-            let options = NodeOptions::clone(&node.options);
-            drop(node);
-            directory::start_in_directory(options, Self::start_on).await
-        })
+        directory::start_in_directory(options, Self::start_on)
     }
 
     /// Starts a member on the file system `fs`.

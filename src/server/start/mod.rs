@@ -26,8 +26,7 @@
 //!   private map, begins a log by itself.
 //! - **The directory is damaged.** Step 4 fails. If the other members can rebuild the node, `repair` moves its files
 //!   aside, and the start continues with an empty directory.
-//! - **The directory was restored from a backup.** Several machines may have been restored from the same backup, and
-//!   only one of them may continue the cluster. `restored` supports that choice.
+//! - **The directory was restored from a backup.** `restored` decides whether the node serves, or waits for `init`.
 //! - **The map is private**, which means that it has no network. `offline` opens such a map, without step 2.
 
 pub(crate) mod assemble;
@@ -40,7 +39,7 @@ pub mod open;
 pub(crate) mod preflight;
 mod recovered;
 pub(crate) mod repair;
-pub(crate) mod restored;
+mod restored;
 mod settings;
 pub mod sizes;
 mod snapshot;

@@ -5,7 +5,7 @@
 //!
 //! 1. Lock the directory, and recover the log, [migrate](crate::migrate) old data, and read the small *state files*.
 //! 2. Load the map from the log's snapshot, or create an empty map.
-//! 3. If the directory was restored from a backup, check whether its log has writes of its own.
+//! 3. If the directory was restored from a backup, decide whether the node waits for `init`.
 //! 4. Check the options against the log, and build the Raft core and the replica, in the submodule `build`.
 //!
 //! # Kinds of node
@@ -34,19 +34,19 @@ use raftmap_storage::{DataDirIdentity, InspectedLog, LogCheck, OpenError, Recove
 
 use super::bootstrap::read_bootstrap_entry;
 pub use super::bootstrap::sync_all_queued;
-use super::recovered::{decode_configurations, read_membership_files};
+use super::recovered::{decode_configurations, read_entry, read_membership_files};
+use super::restored::{self, RestoredStart};
 use super::settings::LOG_PEAK_TO_BOUND_RATIO;
 use super::sizes::NodeSizeLimits;
 use super::snapshot::{LoadedSnapshot, SnapshotLoader};
-use super::{directory, restored, whole};
+use super::{directory, whole};
 use crate::kv::{Limits, StateMachine};
 use crate::migrate;
-use crate::raft::Incarnation;
+use crate::migrate::lineage::RestoredDirectory;
 use crate::raft::entry::{self, CONFIGURATION};
 use crate::raft::membership::configuration::Configuration;
 use crate::replica::machine::{LogGrowthPolicy, Replica};
 use crate::replica::membership::RecoveredMembership;
-use crate::replica::membership::files::{StateFileError, StateFileWrite};
 use crate::replica::sizes::entry_payload_max;
 use crate::replica::tables::QuickOpenLimits;
 use crate::replica::tables::memory::MemorySource;
@@ -270,7 +270,7 @@ struct NodeOpener<'a, F: Fs> {
 /// Step 1 creates this value, and two later methods complete it:
 ///
 /// - `complete_configurations` adds the snapshot's configuration to `configurations`.
-/// - `update_lineage` sets `membership.lineage`.
+/// - `try_open` sets `membership.restored`.
 struct RecoveredDirectory<F: Fs> {
     /// What the state files say about the node's membership.
     membership: RecoveredMembership,
@@ -282,15 +282,6 @@ struct RecoveredDirectory<F: Fs> {
     log: RecoveredLog,
     /// The log, open for writing.
     wal: Wal<F>,
-}
-
-/// What becomes of the recovered files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FilesVerdict {
-    /// The node runs on the files.
-    Keep,
-    /// The files are moved to the subdirectory `damaged/`, and the node starts empty. See `update_lineage`.
-    SetAside,
 }
 
 impl<F: Fs> NodeOpener<'_, F> {
@@ -321,10 +312,12 @@ impl<F: Fs> NodeOpener<'_, F> {
         Self::complete_configurations(&mut recovered, &loaded.configuration);
 
         // Steps 3 and 4: the check of a restored directory, and the replica.
-        match self.update_lineage(&mut recovered, loaded.map.limits())? {
-            FilesVerdict::Keep => self.build_node(recovered, tables, loaded).map(Some),
-            FilesVerdict::SetAside => Ok(None),
+        match self.check_restored(&recovered, loaded.map.limits())? {
+            RestoredStart::Run => {}
+            RestoredStart::AwaitInit(record) => recovered.membership.restored = Some(record),
+            RestoredStart::SetAside => return Ok(None),
         }
+        self.build_node(recovered, tables, loaded).map(Some)
     }
 
     /// Refuses a node that is *fenced*: an earlier run found its log in conflict with the cluster's, and left a file
@@ -480,65 +473,29 @@ impl<F: Fs> NodeOpener<'_, F> {
         }
     }
 
-    /// Updates the *lineage* of a restored directory, a state file that records whether its log has writes of its own.
-    /// Returns whether the node keeps the directory's files.
-    ///
-    /// Suppose that an operator restores backups of one cluster on two nodes. Each node then begins a cluster of its
-    /// own. These clusters are [siblings](crate::replica::membership::siblings), and only one may continue. When they
-    /// meet, a node without writes of its own *gives way*: it sets `has_yielded` in its lineage, and stops. At its next
-    /// start, this method tells it to set its files aside, so that it can join the sibling.
-    fn update_lineage(
+    /// Decides how the node starts on a directory that may have been restored.
+    fn check_restored(
         &self,
-        recovered: &mut RecoveredDirectory<F>,
+        recovered: &RecoveredDirectory<F>,
         limits: &Limits,
-    ) -> Result<FilesVerdict, StartError> {
+    ) -> Result<RestoredStart, StartError> {
         let Self { fs, options, .. } = *self;
-        let config = &options.config;
+        let RecoveredDirectory { membership, files, configurations, log, .. } = recovered;
 
-        // Only a restored cluster with a network can meet siblings. The era counts the restores in its history.
-        let Some((_, newest)) = recovered.configurations.last() else { return Ok(FilesVerdict::Keep) };
-        if newest.era == 0 || options.kind.is_private() {
-            return Ok(FilesVerdict::Keep);
-        }
-
-        // Read the lineage, and compare it with the log.
-        let disk = recovered.wal.disk_id();
-        let stored =
-            state_files::read_restore_lineage(fs, &config.dir, disk).map_err(|error| self.io_error(error))?;
-        let own = Incarnation { id: NodeId(config.id), disk };
-        let Some(mut lineage) = restored::current_lineage(stored, own, &recovered.log, newest, limits) else {
-            return Ok(FilesVerdict::Keep);
+        // The era counts the restores in the cluster's history.
+        let Some((_, newest)) = configurations.last().filter(|(_, newest)| newest.era > 0) else {
+            return Ok(RestoredStart::Run);
         };
+        let dir = &options.config.dir;
+        let disk = files.disk_id();
+        let stored = state_files::read_restore_record(fs, dir, disk).map_err(|error| self.io_error(error))?;
 
-        // A node that has given way sets its files aside only if all of these hold:
-        //
-        // - The files still have no writes, so nothing is lost.
-        // - `damaged/` holds no earlier files (`quarantine`).
-        // - The node knows another node to join.
-        //
-        // Otherwise the node keeps its files, and `has_yielded` stays cleared.
-        let has_yielded = std::mem::take(&mut lineage.has_yielded);
-        let has_no_writes = lineage.no_writes_through.is_some();
-        let knows_other_nodes = !options.seed_addresses().is_empty();
-        let can_join = recovered.membership.quarantine.is_none() && knows_other_nodes;
-        if has_yielded && has_no_writes && can_join {
-            tracing::warn!(
-                dir = %config.dir.display(),
-                "another restored node goes on: this copy has no writes of its own, and stays in `damaged` until this node has \
-                 joined that cluster"
-            );
-            return Ok(FilesVerdict::SetAside);
-        }
+        let read_entry = &|index| read_entry(log, index).ok();
+        let directory = RestoredDirectory { fs, dir, disk, log, read_entry, newest, limits };
+        let converted = directory.convert(stored.is_some()).map_err(|error| self.io_error(error))?;
+        let Some(record) = stored.or(converted) else { return Ok(RestoredStart::Run) };
 
-        // Store a lineage that has changed. A full disk does not fail the start.
-        if stored != Some(lineage) {
-            let written = recovered.files.store(&StateFileWrite::Lineage(lineage));
-            if let Err(StateFileError::Failed(why)) = written {
-                return Err(self.io_error(io::Error::other(why)));
-            }
-        }
-        recovered.membership.lineage = Some(lineage);
-        Ok(FilesVerdict::Keep)
+        Ok(restored::decide_start(record, log.last, newest, membership, options))
     }
 
     /// Wraps an I/O error in the data directory.

@@ -22,7 +22,7 @@ use crate::server::StartError;
 use crate::server::io::state_files::{StateFiles, read_stored_leaderships};
 use crate::wire::cluster::CommittedEntryFingerprint;
 
-/// Gathers what the membership logic needs at a start, mostly from the state files. The caller fills in `lineage`.
+/// Gathers what the membership logic needs at a start, mostly from the state files. The caller fills in `restored`.
 pub(super) fn read_membership_files<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -52,7 +52,7 @@ pub(super) fn read_membership_files<F: Fs>(
         last_starts: files.read_peer_start_records()?,
         // The files that an earlier repair has moved aside.
         quarantine: repair::read_quarantine(fs, dir)?,
-        lineage: None,
+        restored: None,
     })
 }
 

@@ -33,11 +33,12 @@ use crate::clerk::connection::names;
 use crate::clerk::machine::servers::ServerAddress;
 use crate::raft::entry::CONFIGURATION;
 use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration};
+use crate::replica::membership::restored::RestoreStage;
 use crate::replica::membership::{MemberRecord, QuarantinedFiles, check_may_quarantine};
 use crate::server::StartError;
 use crate::server::io::snapshot::load;
 use crate::server::io::state_files::{
-    read_cluster_id, read_commit_marks, read_restore_lineage, read_stored_leaderships,
+    read_cluster_id, read_commit_marks, read_restore_record, read_stored_leaderships,
 };
 use crate::server::options::{NodeOptions, Repair};
 use crate::wire::members::Members;
@@ -206,12 +207,15 @@ pub(crate) fn read_quarantine<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<Qu
 
     let cluster_id = quarantined_cluster_id(fs, &damaged);
     let disk = disk_of(fs, &damaged);
-    let lineage = disk.and_then(|disk| read_restore_lineage(fs, &damaged, disk).ok()?);
+    let duplicate_of = disk.and_then(|disk| match read_restore_record(fs, &damaged, disk).ok()??.stage {
+        RestoreStage::SetAside { duplicate_of } => duplicate_of,
+        RestoreStage::Serve | RestoreStage::AwaitInit => None,
+    });
     let committed = disk.and_then(|disk| {
         let index = read_commit_marks(fs, &damaged, disk).ok()?.first()?.position.index;
         Some((index, read_stored_leaderships(fs, &damaged, disk).ok()??.at(index)?))
     });
-    Ok(Some(QuarantinedFiles { cluster_id, lineage, committed }))
+    Ok(Some(QuarantinedFiles { cluster_id, duplicate_of, committed }))
 }
 
 /// Returns the cluster id of the files in the directory `damaged`, or `None` if that id or their disk id is unreadable.

@@ -1,136 +1,140 @@
-//! The extra steps in the start of a node whose data directory was restored from a backup.
+//! Decides what a starting node does with a data directory that a restore has written.
 //!
-//! A restore creates a new cluster with a single voter. If an operator restores on several machines, the resulting
-//! clusters are [siblings](crate::replica::membership::siblings), and only one of them may continue. The others *give
-//! way*: each stops, moves its files aside at its next start, and joins the remaining cluster. That is safe only for a
-//! copy that has accepted no write since its restore.
+//! Such a directory is a [restored copy](crate::replica::membership::restored), which waits for `init`. A node needs no `init` if
+//! it has no other nodes to agree with, and cannot be taken for a member of a cluster that still works:
 //!
-//! The directory's *lineage*, which is stored in the file `LINEAGE`, records what the directory was restored from, and
-//! up to which log index it is known to have no writes. The choice among siblings is made by the running node, in
-//! `replica::membership`.
+//! | the node                                                       | its copy         |
+//! |----------------------------------------------------------------|------------------|
+//! | has no network                                                 | serves           |
+//! | lists other nodes                                              | waits for `init` |
+//! | is alone, and so was the sources' node                         | serves           |
+//! | is alone on loopback, where no address of the sources can lead | serves           |
+//! | is alone anywhere else                                         | waits for `init` |
 //!
-//! For example, a restore leaves a snapshot at index 500, and a lineage with `no_writes_through` at 500. The node runs,
-//! and appends a no-op as entry 501. At the next start, [`current_lineage`] reads that entry and finds no write, so the
-//! node may still give way. Had the entry been a put, `no_writes_through` would become `None` for good.
+//! A copy that has served in this way is a map of its own, and may grow into a cluster. But it may also have been a test. So as long
+//! as it has one member, it still waits for `init` where an address of one of several old members can lead.
 
-use std::time::Duration;
+use raftmap_storage::types::Position;
 
-use raftmap_storage::RecoveredLog;
-use raftmap_storage::types::{Index, Position, Term};
-use tokio::time::{Instant, sleep};
+use crate::raft::membership::configuration::{Address, Configuration};
+use crate::replica::membership::RecoveredMembership;
+use crate::replica::membership::restored::{RestoreRecord, RestoreStage};
+use crate::server::options::NodeOptions;
 
-use super::recovered::read_entry;
-use crate::kv::Limits;
-use crate::raft::Incarnation;
-use crate::raft::membership::configuration::Configuration;
-use crate::replica::membership::SiblingWait;
-use crate::replica::membership::lineage::{RestoreLineage, is_client_write};
-use crate::replica::stop::StopReason;
-use crate::server::running::RunningNode;
+/// What a starting node does with its data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum RestoredStart {
+    /// The node runs like any other.
+    Run,
+    /// The node waits for `init`, with this record of its copy.
+    AwaitInit(RestoreRecord),
+    /// The files are moved to the folder `damaged`, and the node starts empty.
+    SetAside,
+}
 
-/// How long a start waits for the first answers from the node's other addresses. It allows two dials of each address.
-const FIRST_PEER_RESPONSES_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long a start waits once a sibling has answered. The sibling dials this node about once a second.
-const SIBLING_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How often a start checks whether its wait for siblings has ended.
-const SIBLING_CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// Returns the lineage of a directory, brought up to date with its `log`. Returns `None` if the directory was not
-/// restored, or if its lineage is unknown.
-///
-/// `stored` is the content of `LINEAGE`, `own` identifies this node and its directory, and `newest` is the newest
-/// configuration in the log.
-pub(super) fn current_lineage(
-    stored: Option<RestoreLineage>,
-    own: Incarnation,
-    log: &RecoveredLog,
+/// Decides how the node of `options` starts on a directory with this `record`. Its log ends at `last`, and has the configuration
+/// `newest`. `found` has the other state files.
+pub(super) fn decide_start(
+    mut record: RestoreRecord,
+    last: Position,
     newest: &Configuration,
-    limits: &Limits,
-) -> Option<RestoreLineage> {
-    // The era counts the restores in the cluster's history.
-    if newest.era == 0 {
-        return None;
+    found: &RecoveredMembership,
+    options: &NodeOptions,
+) -> RestoredStart {
+    let is_founding = found.cluster_record.as_ref().is_some_and(|cluster| cluster.init.is_some());
+    if record.stage == RestoreStage::Serve || is_founding || options.kind.is_private() {
+        return RestoredStart::Run;
     }
-    // A restored log always begins with a snapshot.
-    let snapshot = log.snapshot?.position;
+    let takes_members_place = !record.was_alone && may_be_at_one_of(&record.copy.source_addresses, options);
 
-    let mut lineage = match stored {
-        Some(stored) => stored,
-        // Release 0.3.0 wrote no `LINEAGE`, so reconstruct it. That release's restore left a snapshot whose term is one
-        // above the last term of the data that it was restored from (`base`). An index that a later release has
-        // taken from the clock says nothing of that data.
-        None if snapshot.index.0 < 1 << 40 && is_untouched_restore(own, log, snapshot, newest) => {
-            let base = Position { term: Term(snapshot.term.0.saturating_sub(1)), ..snapshot };
-            RestoreLineage::for_restore(newest, base)
+    // A leader syncs an entry before it serves anybody.
+    let has_served = last.index > record.last_index;
+    if has_served {
+        if !takes_members_place || newest.members_and_leaving_voters().count() > 1 {
+            return RestoredStart::Run;
         }
-        None => return None,
-    };
 
-    // The lineage vouches for the entries up to `through`. The directory is still free of writes only if its
-    // configuration is as the restore left it, no later entry has been compacted into the snapshot, and none of the
-    // later entries is a write.
-    if let Some(through) = lineage.no_writes_through {
-        let is_free_of_writes = lineage.has_restored_configuration(newest)
-            && snapshot.index <= through
-            && !may_have_write_after(log, through, limits);
-        if !is_free_of_writes {
-            lineage.no_writes_through = None;
-        }
+        // The copy may have writes, so it compares only with copies of itself.
+        record.copy.source_cluster_id = Some(record.copy.cluster_id);
+        record.copy.source_end = last;
+        return RestoredStart::AwaitInit(RestoreRecord { last_index: last.index, ..record });
     }
-    Some(lineage)
-}
 
-/// Returns whether `log`, whose snapshot is at `snapshot`, is as a restore leaves it: it has no entries, and this node
-/// is its only member and has never voted.
-fn is_untouched_restore(
-    own: Incarnation,
-    log: &RecoveredLog,
-    snapshot: Position,
-    newest: &Configuration,
-) -> bool {
-    let has_never_voted = log.hard_state.term == snapshot.term && log.hard_state.vote.is_none();
-    let is_sole_voter = newest.members_and_leaving_voters().count() == 1 && newest.has_vote(own);
-    log.last == snapshot && has_never_voted && is_sole_voter
-}
-
-/// Returns whether an entry of `log` above the index `after` is a client's write, or cannot be read and so may be one.
-fn may_have_write_after(log: &RecoveredLog, after: Index, limits: &Limits) -> bool {
-    (after.next().0..=log.last.index.0).any(|index| match read_entry(log, Index(index)) {
-        Ok(entry) => is_client_write(&entry, limits),
-        Err(_) => true,
-    })
-}
-
-/// Waits briefly to see whether a node that has just started gives way to a sibling. Returns at once for a node that is
-/// not waiting for siblings.
-///
-/// If this returns `true`, the node has stopped, and can be started again before any caller has a handle to it.
-pub(crate) async fn yields_to_sibling_cluster(node: &RunningNode) -> bool {
-    let begun = Instant::now();
-    while !node.link.signals.has_stopped() {
-        let wait = node.link.shared.admission().map(|admission| admission.sibling_wait()).unwrap_or_default();
-        let timeout = match wait {
-            SiblingWait::Nothing => return false,
-            // Some of the node's configured addresses have not answered yet.
-            SiblingWait::Answers => FIRST_PEER_RESPONSES_TIMEOUT,
-            // A sibling was found, and the two nodes are deciding which continues.
-            SiblingWait::Sibling => SIBLING_TIMEOUT,
+    if matches!(record.stage, RestoreStage::SetAside { .. }) {
+        return if found.quarantine.is_none() {
+            RestoredStart::SetAside
+        } else {
+            RestoredStart::AwaitInit(record)
         };
-
-        if begun.elapsed() >= timeout {
-            return false;
-        }
-        sleep(SIBLING_CLUSTER_POLL_INTERVAL).await;
     }
 
-    // The node has stopped, perhaps for another reason.
-    let has_given_way = matches!(node.link.shared.fault(), Some(StopReason::GaveWay(_)));
-    if !has_given_way {
-        return false;
+    let is_out_of_reach = options.is_on_loopback() && !takes_members_place;
+    if !options.lists_other_nodes() && (record.was_alone || is_out_of_reach) {
+        return RestoredStart::Run;
+    }
+    RestoredStart::AwaitInit(record)
+}
+
+/// Returns whether a client of the members at `addresses` could reach and accept the node of `options`.
+fn may_be_at_one_of(addresses: &[Address], options: &NodeOptions) -> bool {
+    // Any address may name this machine, so only the port tells. But a cluster off loopback has certificates of its own, and its
+    // clients refuse a node without one.
+    let ports = [options.config.listen.port(), options.advertised_address().port()];
+    let has_certificate = options.config.identity.is_some();
+    addresses
+        .iter()
+        .any(|address| ports.contains(&address.port()) && (has_certificate || address.is_loopback()))
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::types::{Index, NodeId};
+
+    use super::*;
+    use crate::raft::membership::configuration::ClusterUuid;
+    use crate::server::config::NodeConfig;
+    use crate::wire::cluster::RestoredCopy;
+
+    /// Checks whether a node on `listen` that is changed by `flags` waits: with a fresh copy, and with one that has served. The
+    /// sources list the `members`.
+    #[track_caller]
+    fn check(members: &[&str], listen: &str, flags: &[&str], expected: [bool; 2]) {
+        let copy = RestoredCopy {
+            cluster_id: ClusterUuid::from_bytes([1; 16]),
+            source_cluster_id: None,
+            source_end: Position::ZERO,
+            is_complete: true,
+            source_addresses: members.iter().map(|address| address.parse().unwrap()).collect(),
+        };
+        let was_alone = members.len() == 1;
+        let record = RestoreRecord { copy, was_alone, last_index: Index(9), stage: RestoreStage::AwaitInit };
+
+        let identity = flags.contains(&"identity").then(|| "secret".into());
+        let config = NodeConfig { identity, ..NodeConfig::new(1, "dir", listen.parse().unwrap()) };
+        let options = NodeOptions::of(config).join(flags.contains(&"join").then(|| "z:9".parse().unwrap()));
+
+        let alone = Configuration::from_bootstrap_voters(&[NodeId(1)].into());
+        let found = RecoveredMembership::default();
+        let start = |last| decide_start(record.clone(), Position::new(last, 1), &alone, &found, &options);
+        assert_eq!([9, 10].map(|last| start(last) != RestoredStart::Run), expected);
     }
 
-    // Finish the stop, which also closes the node's network. Its result is the fault that was just seen.
-    node.stop().await.is_some()
+    #[test]
+    fn a_restored_node_serves_at_once_only_if_it_is_alone_and_takes_no_members_place() {
+        let cluster = ["a:7001", "b:7001", "c:7001"];
+        check(&cluster, "10.0.0.1:7001", &["identity"], [true, true]);
+        check(&cluster, "127.0.0.1:7001", &["identity"], [true, true]);
+        check(&cluster, "10.0.0.1:7999", &["identity"], [true, false]);
+        check(&cluster, "127.0.0.1:7999", &["identity", "join"], [true, false]);
+        check(&cluster, "127.0.0.1:7999", &["identity"], [false, false]);
+        check(&cluster, "127.0.0.1:7001", &[], [false, false]);
+        check(&["127.0.0.1:7001", "127.0.0.1:7002"], "127.0.0.1:7002", &[], [true, true]);
+
+        check(&["a:7001"], "10.0.0.1:7001", &["identity"], [false, false]);
+        check(&["a:7001"], "10.0.0.1:7001", &["identity", "join"], [true, false]);
+
+        // An earlier release has not recorded the members.
+        check(&[], "10.0.0.1:7001", &["identity"], [true, false]);
+        check(&[], "127.0.0.1:7001", &["identity"], [false, false]);
+    }
 }

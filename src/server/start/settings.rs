@@ -35,9 +35,6 @@ const LOG_SLACK_SEGMENTS: u64 = 4;
 /// The log's peak size, as a multiple of its bound.
 pub(super) const LOG_PEAK_TO_BOUND_RATIO: u64 = 2;
 
-/// The minimum of the option `startup_wait`, as a multiple of the longest election timeout.
-const STARTUP_WAIT_MIN_ELECTION_TIMEOUTS: u32 = 2;
-
 /// Returns the settings of the replica.
 pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizeLimits) -> ReplicaConfig {
     let max_raft_state = options.config.max_raft_state;
@@ -139,7 +136,6 @@ pub(super) fn membership_settings(
 ) -> MembershipSettings {
     let config = &options.config;
     let process = NodeProcess { id: entropy.process_id, address: options.advertised_address() };
-    let startup_wait_min = config.timing.election_max.saturating_mul(STARTUP_WAIT_MIN_ELECTION_TIMEOUTS);
 
     MembershipSettings {
         local: LocalHandshake { hello, process, peers: options.members(), join: options.seed_addresses() },
@@ -149,7 +145,6 @@ pub(super) fn membership_settings(
         wanted_role: options.wanted_role,
         new_cluster: NewCluster { id: entropy.cluster_id, limits: bootstrap.limits },
         is_standalone: options.bootstraps_alone(),
-        startup_wait_ticks: duration_to_ticks(options.startup_wait.max(startup_wait_min)),
     }
 }
 

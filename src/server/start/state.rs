@@ -8,13 +8,10 @@ use std::io;
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::names::{
-    RESTORE_LINEAGE_FILE, RESTORE_MARKER_FILE, follows_restore, is_data_dir_file_name,
-};
-use raftmap_storage::{DAMAGED, OpenError, PathKind, disk_of, has_log};
+use raftmap_storage::names::{RESTORE_MARKER_FILE, is_data_dir_file_name};
+use raftmap_storage::{DAMAGED, OpenError, PathKind, has_log};
 
 use crate::server::StartError;
-use crate::server::io::state_files::read_restore_lineage;
 
 /// The explanation for a directory whose restore was interrupted, or still runs.
 const UNFINISHED_RESTORE: &str = "a restore into it has not finished, so it holds no map: unless it still runs, run the same restore again, or empty the directory";
@@ -40,22 +37,13 @@ impl DirectoryState {
             }
             Err(source) => return Err(OpenError::Io { op: "list", path: dir.into(), source }),
         };
-        let has = |wanted: &str| names.iter().any(|name| name == wanted);
 
-        // A restore writes its marker, replaces that by `LINEAGE`, and then writes the map.
-        let ends_at_lineage = has(RESTORE_LINEAGE_FILE) && !names.iter().any(|name| follows_restore(name));
-        if has(RESTORE_MARKER_FILE) || (ends_at_lineage && has_lineage_of_own_restore(fs, dir)) {
+        if names.iter().any(|name| name == RESTORE_MARKER_FILE) {
             return Ok(Self::UnfinishedRestore);
         }
 
         Ok(if names.iter().any(|name| is_data_dir_file_name(name)) { Self::Map } else { Self::NoMap })
     }
-}
-
-/// Returns whether a restore has written the `LINEAGE` in `dir`. A node that joins a restored cluster has that file too.
-fn has_lineage_of_own_restore(fs: &impl Fs, dir: &Path) -> bool {
-    let Some(disk) = disk_of(fs, dir) else { return false };
-    matches!(read_restore_lineage(fs, dir, disk), Ok(Some(lineage)) if lineage.no_writes_through.is_some())
 }
 
 /// Returns the error for a directory whose restore has not finished.

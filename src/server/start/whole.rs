@@ -19,11 +19,12 @@ use raftmap_storage::{
 };
 
 use super::state::{check_not_restoring, unfinished_restore};
+use crate::migrate::lineage::has_begun_restore;
 use crate::raft::Incarnation;
 use crate::raft::entry::CONFIGURATION;
 use crate::raft::membership::configuration::Configuration;
 use crate::server::io::snapshot::tables::snapshot_needs_tables;
-use crate::server::io::state_files::read_restore_lineage;
+use crate::server::io::state_files::read_restore_record;
 
 /// Refuses a directory that is not whole, given the summary of its `log`.
 ///
@@ -34,10 +35,9 @@ pub(super) fn check_log_is_whole<F: Fs>(
     log: &InspectedLog<'_>,
     starts_alone: bool,
 ) -> Result<(), OpenError> {
-    // A restore writes the file `LINEAGE`, removes its marker, and writes the log last. An empty log beside the lineage
-    // of a fresh restore therefore means that the restore was interrupted.
-    let lineage = || read_restore_lineage(fs, log.dir, log.disk).ok().flatten();
-    if log.last == Position::ZERO && lineage().is_some_and(|lineage| lineage.no_writes_through.is_some()) {
+    // A restore writes its record first, and the log last.
+    let has_record = || matches!(read_restore_record(fs, log.dir, log.disk), Ok(Some(_)));
+    if log.last == Position::ZERO && (has_record() || has_begun_restore(fs, log.dir, log.disk)) {
         return Err(unfinished_restore(log.dir));
     }
 

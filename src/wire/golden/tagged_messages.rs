@@ -5,7 +5,7 @@
 
 use std::fmt::Debug;
 
-use raftmap_storage::types::{DiskId, Index, NodeId};
+use raftmap_storage::types::{DiskId, Index, NodeId, Position};
 
 use super::{check_request, check_response, hex, sample_status};
 use crate::codec::fields::{self, Tagged};
@@ -17,7 +17,10 @@ use crate::wire::client::{
     ClientHello, Request, RequestBody, ResponseBody, ServerHistory, ServerTiming, ServerWelcome,
     decode_request, decode_response, encode_request,
 };
-use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterInitRequest, ClusterUuid, InitialMember};
+use crate::wire::cluster::{
+    BootstrapState, ClusterInfo, ClusterInitRequest, ClusterUuid, InitialMember, RestoredCopy,
+    RestoredCopyRequest,
+};
 use crate::wire::members::{MemberRole, MemberStatus, Members, NodeInfo};
 use crate::wire::protocol::RELEASE;
 use crate::wire::quota::{Quota, QuotaSource};
@@ -144,7 +147,15 @@ fn the_welcome_of_a_host_of_an_earlier_release_is_taken_as_a_refusal() {
 
 fn sample_cluster_info() -> ClusterInfo {
     let state = BootstrapState::HasLog;
-    ClusterInfo { node: 3, disk: DISK, cluster_id: Some(id()), state, advises_join: false, is_learner: true }
+    ClusterInfo {
+        node: 3,
+        disk: DISK,
+        cluster_id: Some(id()),
+        state,
+        advises_join: false,
+        is_learner: true,
+        restored: None,
+    }
 }
 
 #[test]
@@ -154,6 +165,7 @@ fn cluster_info_and_init_messages_have_their_golden_bytes() {
         (BootstrapState::AwaitsLeader, 2),
         (BootstrapState::Initializing, 3),
         (BootstrapState::HasLog, 4),
+        (BootstrapState::Restored, 5),
     ] {
         let info = ClusterInfo { state, ..sample_cluster_info() };
         let fields = check(&info, &format!("06 0000 010103 0210DISK 031101ID 04010{code} 050101"));
@@ -164,10 +176,31 @@ fn cluster_info_and_init_messages_have_their_golden_bytes() {
     let init = |count| ClusterInitRequest { members: vec![member.clone(); count] };
     let fields = check(&init(1), "02 0000 01160103DISK03613a31");
     check_request(RequestBody::Init(init(1)), &format!("0510{fields}"));
+    check_request(RequestBody::InitRestored(RestoredCopyRequest::Found(init(1))), &format!("051a00{fields}"));
     for (count, is_read) in [(MEMBERS_MAX, true), (MEMBERS_MAX + 1, false)] {
         let bytes = encode_request(&Request { id: 5, body: RequestBody::Init(init(count)) }).unwrap();
         assert_eq!(decode_request(&bytes).is_ok(), is_read, "{count} members");
     }
+}
+
+#[test]
+fn the_messages_about_a_restored_copy_have_their_golden_bytes() {
+    let copy = RestoredCopy {
+        cluster_id: id(),
+        source_cluster_id: None,
+        source_end: Position::new(9, 2),
+        is_complete: true,
+        source_addresses: vec![address()],
+    };
+    let info = ClusterInfo {
+        restored: Some(Box::new(copy)),
+        state: BootstrapState::Restored,
+        ..sample_cluster_info()
+    };
+    check(&info, "07 0000 010103 0210DISK 031101ID 040105 050101 061a01ID000902010103613a31");
+
+    let set_aside = RestoredCopyRequest::SetAside { disk: DISK, duplicate_of: None };
+    check_request(RequestBody::InitRestored(set_aside), &format!("051a01{DISK}00"));
 }
 
 #[test]

@@ -30,9 +30,12 @@ pub const REMOTE_LEASED_KEYS_FILE: &str = "RAFTMAP-LEASES";
 /// count as used.
 #[doc(hidden)]
 pub const MEMBER_NOTE_FILE: &str = "RAFTMAP-MEMBER";
-/// The file that records what a restored cluster was made from.
+/// The file that records what a restored data directory was made from.
+#[doc(hidden)]
+pub const RESTORED_FILE: &str = "RAFTMAP-RESTORED";
+/// The file in which releases up to 0.9.0 recorded that.
 pub const RESTORE_LINEAGE_FILE: &str = "LINEAGE";
-/// The empty file that marks a restore which has begun, but has not yet written [`RESTORE_LINEAGE_FILE`]. This file
+/// The empty file that marks a restore which has begun, but has not yet written the map. This file
 /// alone does not make a directory count as used.
 pub const RESTORE_MARKER_FILE: &str = "RAFTMAP-RESTORING";
 /// The file that records what the node last knew of its peers' data directories.
@@ -50,7 +53,7 @@ pub const CHANGED_KEYS_FILE: &str = "RAFTMAP-CHANGED";
 pub const SCRUB_PROGRESS_FILE: &str = "SCRUB";
 
 /// The names of all state files.
-pub(crate) const NODE_STATE_FILE_NAMES: [&str; 12] = [
+pub(crate) const NODE_STATE_FILE_NAMES: [&str; 13] = [
     CHANGED_KEYS_FILE,
     LOG_CLOCK_FILE,
     CLUSTER,
@@ -58,6 +61,7 @@ pub(crate) const NODE_STATE_FILE_NAMES: [&str; 12] = [
     FENCED,
     LEASED_KEYS_FILE,
     REMOTE_LEASED_KEYS_FILE,
+    RESTORED_FILE,
     RESTORE_LINEAGE_FILE,
     PEERS,
     SCRUB_PROGRESS_FILE,
@@ -80,15 +84,6 @@ pub fn is_data_dir_file_name(name: &str) -> bool {
         || segment::parse_file_name(name).is_some()
         || snapshot::parse_file_name(name).is_some()
         || table::TableName::parse(name).is_some()
-        || stop_mark::parse_file_name(name).is_some()
-}
-
-/// Returns whether a restored directory gets a file of this name only once its map is written: a snapshot, a stop mark,
-/// or the counter of a node's starts.
-#[doc(hidden)]
-pub fn follows_restore(name: &str) -> bool {
-    name == boots::FILE_NAME
-        || snapshot::parse_file_name(name).is_some()
         || stop_mark::parse_file_name(name).is_some()
 }
 

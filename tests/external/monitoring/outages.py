@@ -64,10 +64,12 @@ def observe(binary: Path, box: Sandbox) -> Real:
     def run(*arguments: str | Path) -> None:
         subprocess.run([binary, *arguments], env=box.environment, stdout=subprocess.DEVNULL, check=True)
 
-    def alone(name: str, listen: str, *flags: str) -> Scrape:
+    def alone(name: str, listen: str, *flags: str, needs_init: bool = False) -> Scrape:
         http = f"127.0.0.1:{free_port()}"
         own = [f"--dir={box.directory / name}", f"--listen={listen}", f"--http={http}"]
         node = box.start(name, binary, "serve", *own, *flags)
+        if needs_init:
+            run("init", f"--peers=1={listen}", "--timeout=60s")
         found = scrape(http, "ready 1")
         run("put", "k", "v", f"--servers={listen}", "--timeout=60s")
         kill(node)
@@ -88,8 +90,8 @@ def observe(binary: Path, box: Sandbox) -> Real:
     listen = cluster.addresses[1]
     target = ["--id=1", f"--dir={box.directory / 'restored'}", f"--listen={listen}"]
     run("restore", f"--from={backup}", *target, "--accept-lost-writes")
-    single, restored_single = alone("single", listen), alone("restored", listen)
-    # It has taken a write by now, and so serves without an answer from the others.
+    single, restored_single = alone("single", listen), alone("restored", listen, needs_init=True)
+    # Its cluster is founded by now, and so serves without the others.
     restored = alone("restored", listen, "--id=1", f"--join={servers}")
     return Real(members, survivor, single, restored_single, restored, large)
 

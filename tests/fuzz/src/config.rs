@@ -250,7 +250,6 @@ fn admission(hello: &MemberHello, peer: NodeId) -> Arc<PeerAdmission> {
         wanted_role: JoinerWantedRole::Copy,
         new_cluster: NewCluster { id: ClusterUuid::from_bytes([1; 16]), limits: Default::default() },
         is_standalone: false,
-        startup_wait_ticks: 100,
     };
     Membership::new(settings, RecoveredMembership::default(), &mut raft).admission().clone()
 }

@@ -78,7 +78,6 @@ impl World {
             return self.retry_start_later(node_index);
         }
         self.check_quarantined_restore(node_index);
-        self.check_unwritten_log_is_known(node_index);
         let cut = PowerCutEffect::Some(self.rngs.disk.draw());
         let node = &self.nodes[node_index];
         self.trace.record_event(self.now, node_index, "starts", node.process_number, 0);

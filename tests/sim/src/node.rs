@@ -91,8 +91,6 @@ pub struct SimNode {
     pub is_standalone: bool,
     /// The value of `--advertise`.
     pub advertise: Option<SocketAddr>,
-    /// The value of `--startup-wait`.
-    pub startup_wait: Duration,
     /// The members that have confirmed a repair of this node. Its next process joins through them.
     pub repaired_by: Vec<SocketAddr>,
 
@@ -196,7 +194,6 @@ impl SimNode {
             join: Vec::new(),
             is_standalone: false,
             advertise: None,
-            startup_wait: Duration::ZERO,
             repaired_by: Vec::new(),
             volume: Volume::default(),
             volume_snapshot: None,

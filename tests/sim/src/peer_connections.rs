@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftmap::raft::membership::configuration::Address;
 use raftmap::replica::machine::ReplicaInput;
-use raftmap::replica::membership::{PeerAdmission, PeerEvent, PeerHandshake, SiblingWait};
+use raftmap::replica::membership::{PeerAdmission, PeerEvent, PeerHandshake};
 use raftmap::server::io::inbox::InboxLane;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::handshake::{Handshake, PeerNote};
@@ -130,27 +130,11 @@ impl World {
                 self.drop_peer_link(node_index, id);
             }
         }
-        let connected: Vec<usize> =
-            self.peer_connections_mut(node_index).links.values().map(|link| link.peer_index).collect();
-        connected.into_iter().for_each(|other| self.report_address_answered(node_index, other));
         for dial in self.dials_due(node_index) {
             self.peer_connections_mut(node_index).next_dial.insert(dial.target, Duration::MAX);
             self.dial_next_address(node_index, dial);
         }
         self.schedule_node_event(node_index, CONNECTION_POLL_INTERVAL, NodeEvent::PollPeers);
-    }
-
-    /// Reports the address of `other` as answered to a restored node that waits for its addresses.
-    fn report_address_answered(&mut self, node_index: usize, other: usize) {
-        if self
-            .admission(node_index)
-            .is_some_and(|admission| admission.sibling_wait() != SiblingWait::Nothing)
-        {
-            self.push_input(
-                node_index,
-                ReplicaInput::Connection(PeerEvent::SeedAnswered(node_address(other).into())),
-            );
-        }
     }
 
     fn peer_connections_mut(&mut self, node_index: usize) -> &mut PeerConnections {
@@ -191,9 +175,8 @@ impl World {
             admission.seed_addresses().iter().filter_map(|address| address.socket()).map(node_index_of);
         let sought = joined.filter(|to| wanted_role && links.values().all(|link| link.peer_index != *to));
         let sought = sought.map(|to| Dial { target: DialTarget::JoinAddress(to), remaining_nodes: vec![to] });
-        let is_patient = admission.sibling_wait() == SiblingWait::Nothing;
         let first = |target| {
-            if matches!(target, DialTarget::JoinAddress(_)) && is_patient {
+            if matches!(target, DialTarget::JoinAddress(_)) {
                 process.started_at + REDIAL_DELAY
             } else {
                 Duration::ZERO
@@ -249,9 +232,6 @@ impl World {
         if !is_needed || is_connected && is_expected || is_through && self.shake_hands(from, to, dial.target)
         {
             dial.remaining_nodes.clear();
-        }
-        if is_answered && self.is_responsive(to) && matches!(dial.target, DialTarget::JoinAddress(_)) {
-            self.report_address_answered(from, to);
         }
         self.dial_next_address(from, dial);
     }

@@ -46,10 +46,11 @@ impl World {
         (self.setup.checks_invariants, self.model) = (false, None);
         self.wipe_disk(0);
         (self.nodes[0].disk, self.nodes[0].is_retired) = (disk.fork_after_process_kill(), false);
-        // A restored node waits for every address in its list, and the other machines are lost.
+        // `init` waits for every address in a restored node's list, and the other machines are lost.
         self.nodes[0].config.peers.clear();
         self.nodes[0].join.clear();
         self.start_node(0);
+        self.run_init(vec![0], None);
         (0..2).for_each(|_| self.add_member(JoinerWantedRole::Vote { replacing: None }));
         for client in 0..self.clients.len() {
             self.clients[client].stopped = false;

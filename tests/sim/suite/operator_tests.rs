@@ -106,7 +106,12 @@ fn worlds_with_restores_keep_all_invariants_when_every_machine_is_restored_from_
         Setup::with_restores,
     );
     tally.print();
-    let usual =
-        ["a trial restore started with a member's flags", "a restored copy was quarantined for a sibling"];
+    let usual = [
+        "a trial restore started with a member's flags",
+        "a trial restore started at a stopped member's address",
+        "init refused to found a restored cluster",
+        "a restored copy was set aside for init",
+        "a cluster served after a restore on every machine with full lists",
+    ];
     assert!(tally.worlds < RESTORE_WORLDS || tally.unreached_marks(usual.into_iter()).next().is_none());
 }

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use raftmap::cluster::ClusterUuid;
-use raftmap::raft::membership::request::JoinerWantedRole;
 use raftmap::storage::model::PowerCutEffect;
 use raftmap_sim::lifecycle::Crash;
 use raftmap_sim::net::LinkEnd;
@@ -13,7 +12,7 @@ use raftmap_sim::rng::SimRng;
 use raftmap_sim::setup::{EnabledFaults, Setup, node_address};
 use raftmap_sim::world::{Event, World};
 
-const QUARANTINED_MARK: &str = "a restored copy was quarantined for a sibling";
+const QUARANTINED_MARK: &str = "a restored copy was set aside for init";
 const ALL_NODES: [usize; 3] = [0, 1, 2];
 
 fn seconds(count: u64) -> Duration {
@@ -33,7 +32,6 @@ pub(crate) fn running_cluster_of(nodes: usize, seed: u64, layout: BootstrapLayou
     (setup.clock_rates, setup.sync_durations) = (vec![1_000; nodes], vec![setup.sync_durations[0]; nodes]);
     setup.clock_offsets = vec![Duration::ZERO; nodes];
     setup.operator.iter_mut().for_each(|operator| (operator.layout, operator.late_from) = (layout, nodes));
-    // A snapshot would count as a write, and hide whether log entries are recognised as writes.
     setup.max_raft_state = None;
     let mut world = World::new(setup);
     run_until_one_cluster(&mut world, &Vec::from_iter(0..nodes));
@@ -89,20 +87,35 @@ fn restore_everywhere(world: &mut World) -> RestoreSource {
     backup
 }
 
-/// Starts a machine, and returns its cluster.
+/// Starts a restored machine, and returns the cluster that would be founded on it.
 fn start(world: &mut World, node_index: usize) -> ClusterUuid {
     world.start_node(node_index);
-    world.nodes[node_index].volume.cluster.unwrap()
+    world.nodes[node_index].process.as_ref().unwrap().replica.raft().configuration().cluster_id().unwrap()
 }
 
-/// Starts a restored machine without the addresses of those that are `lost`, so that it does not wait for them. Its next start
-/// lists them again. Returns its cluster.
-fn start_without(world: &mut World, node_index: usize, lost: &[usize]) -> ClusterUuid {
-    let join = world.nodes[node_index].join.clone();
-    world.drop_addresses(node_index, &Vec::from_iter(lost.iter().copied().map(node_address)));
-    let cluster = start(world, node_index);
-    world.nodes[node_index].join = join;
-    cluster
+/// Starts these restored machines without the addresses of the others, and founds a cluster on them.
+fn found_without_others(world: &mut World, machines: &[usize]) -> ClusterUuid {
+    let others = Vec::from_iter(ALL_NODES.into_iter().filter(|at| !machines.contains(at)).map(node_address));
+    for at in machines {
+        world.drop_addresses(*at, &others);
+        world.start_node(*at);
+    }
+    world.run_init(machines.to_vec(), None);
+    run_until_one_cluster(world, machines)
+}
+
+/// Runs `init` with these machines for a while, and returns whether it has changed nothing about the restored ones.
+fn init_changes_nothing(world: &mut World, machines: &[usize]) -> bool {
+    let copies =
+        |world: &World| Vec::from_iter((0..world.nodes.len()).map(|at| world.holds_restored_copy(at)));
+    let before = copies(world);
+    world.run_init(machines.to_vec(), Some(world.now + seconds(4)));
+    run_for(world, seconds(8));
+    copies(world) == before
+}
+
+fn has_quarantine(world: &World, node_index: usize) -> bool {
+    world.nodes[node_index].disk.peek(&world.nodes[node_index].dir().join("damaged/NODE")).is_some()
 }
 
 fn mark_count(world: &World, mark: &str) -> u64 {
@@ -128,6 +141,7 @@ fn one_backup_on_every_machine_becomes_one_cluster() {
         ALL_NODES
             .into_iter()
             .for_each(|at| world.schedule_after(Duration::from_millis(delays[at]), Event::Start(at)));
+        world.run_init(ALL_NODES.into(), None);
         run_until_one_cluster(&mut world, &ALL_NODES);
         let before = world.answered_calls;
         run_for(&mut world, seconds(3));
@@ -136,23 +150,29 @@ fn one_backup_on_every_machine_becomes_one_cluster() {
             (mark_count(&world, QUARANTINED_MARK), mark_count(&world, "a node was fenced by a handshake")),
             (2, 0)
         );
+        assert!(
+            !ALL_NODES.into_iter().any(|at| has_quarantine(&world, at)),
+            "seed {seed}: a duplicate stays"
+        );
     }
 }
 
 #[test]
-fn restored_siblings_that_each_ran_alone_serve_nobody_and_merge_into_one_cluster() {
+fn restored_nodes_serve_nobody_until_init_lists_them_all() {
     let mut world = running_cluster(5, BootstrapLayout::Join);
     restore_everywhere(&mut world);
     run_for(&mut world, seconds(2));
-    let (mut clusters, before) = (Vec::new(), world.answered_calls);
-    for at in ALL_NODES {
-        clusters.push(start(&mut world, at));
-        run_for(&mut world, seconds(3));
-        world.crash(at, Crash::Kill);
-    }
+    let before = world.answered_calls;
+    let first = start(&mut world, 0);
+    start(&mut world, 1);
+    assert!(init_changes_nothing(&mut world, &ALL_NODES), "a listed node is silent");
+    assert!(init_changes_nothing(&mut world, &[0, 1]), "a join address is silent");
+    start(&mut world, 2);
+    assert!(init_changes_nothing(&mut world, &[0, 1]), "a copy is not listed");
     assert_eq!(world.answered_calls, before);
-    ALL_NODES.into_iter().for_each(|at| world.start_node(at));
-    assert_eq!(run_until_one_cluster(&mut world, &ALL_NODES), clusters[0], "the lowest id goes on");
+
+    world.run_init(ALL_NODES.into(), None);
+    assert_eq!(run_until_one_cluster(&mut world, &ALL_NODES), first, "the lowest id goes on");
 }
 
 /// Clients call all the time. The world's ledger fails the test if a second cluster answers one of them.
@@ -177,11 +197,14 @@ fn one_backup_on_every_machine_never_gives_two_serving_clusters_amid_partitions_
                     world.start_node(at);
                 }
             }
+            let listed = rng.pick(&[&ALL_NODES[..], &ALL_NODES, &[0, 1], &[1, 2], &[2]]);
+            world.run_init(listed.into(), Some(world.now + Duration::from_millis(rng.pick(&[150, 1_000]))));
             run_for(&mut world, Duration::from_millis(rng.pick(&[20, 300, 3_000])));
         }
 
         world.links.heal_partitions();
         ALL_NODES.into_iter().for_each(|at| world.start_node(at));
+        world.run_init(ALL_NODES.into(), None);
         run_until_one_cluster(&mut world, &ALL_NODES);
         (0..world.clients.len()).for_each(|client| world.restart_client_at(client));
         run_for(&mut world, seconds(3));
@@ -209,110 +232,84 @@ fn wiped_members_form_no_second_cluster_whatever_their_command_lines_list() {
 }
 
 #[test]
-fn one_of_two_restored_siblings_with_writes_is_fenced() {
+fn init_founds_the_cluster_on_the_newest_backup_and_the_older_copies_are_kept() {
+    let mut world = running_cluster(7, BootstrapLayout::Join);
+    let older = world.backup_of(0).unwrap();
+    run_for(&mut world, seconds(2));
+    let newer = world.backup_of(0).unwrap();
+    for (at, backup) in ALL_NODES.into_iter().zip([&older, &newer, &newer]) {
+        world.restore_machine(at, backup);
+    }
+    let clusters = ALL_NODES.map(|at| start(&mut world, at));
+
+    world.run_init(ALL_NODES.into(), None);
+    assert_eq!(run_until_one_cluster(&mut world, &ALL_NODES), clusters[1]);
+    run_for(&mut world, seconds(3));
+    assert_eq!(ALL_NODES.map(|at| has_quarantine(&world, at)), [true, false, false]);
+}
+
+#[test]
+fn a_copy_that_starts_after_the_cluster_was_founded_keeps_its_files_and_serves_nobody() {
     let mut world = running_cluster(6, BootstrapLayout::Join);
     restore_everywhere(&mut world);
-    stop_operator_mistakes(&mut world);
-    for at in [1, 0] {
-        start_without(&mut world, at, &[1 - at, 2]);
-        // A client that has used one sibling refuses the other.
-        (0..world.clients.len()).for_each(|client| world.restart_client_at(client));
-        serve_clients(&mut world);
-        world.crash(at, Crash::Kill);
-    }
-    [0, 1].into_iter().for_each(|at| world.start_node(at));
-    run_for(&mut world, seconds(8));
-    assert_eq!(
-        (is_fenced(&world, 0), is_fenced(&world, 1), mark_count(&world, QUARANTINED_MARK)),
-        (false, true, 0)
-    );
-    world.start_node(2);
-    run_until_one_cluster(&mut world, &[0, 2]);
+    let cluster = found_without_others(&mut world, &[0, 1]);
+    start(&mut world, 2);
+    assert!(init_changes_nothing(&mut world, &ALL_NODES) && init_changes_nothing(&mut world, &[2]));
+
+    world.replace_with_empty(2);
+    assert_eq!(run_until_one_cluster(&mut world, &ALL_NODES), cluster);
 }
 
-/// The test puts the old `LINEAGE` file back, so that it says that the node has given way although its log has writes.
 #[test]
-fn a_restored_copy_written_to_after_yielding_to_a_sibling_is_not_quarantined() {
+fn a_founded_node_does_not_wait_for_init_again_whatever_it_lists() {
     let mut world = running_cluster(14, BootstrapLayout::Join);
-    stop_clients(&mut world);
     restore_everywhere(&mut world);
-    for at in [0, 1] {
-        start_without(&mut world, at, &[2]);
-    }
-    let until = world.now + seconds(10);
-    while !world.nodes[1].volume.has_yielded_to_sibling {
-        assert!(world.step_until(until), "node 2 does not give way");
-    }
-    world.crash(0, Crash::Kill);
-    let path = world.nodes[1].dir().join("LINEAGE");
-    let lineage = world.nodes[1].disk.peek(&path).unwrap();
-    let cluster = start_without(&mut world, 1, &ALL_NODES);
-    serve_clients(&mut world);
-    world.crash(1, Crash::Kill);
-    world.nodes[1].disk.put(&path, lineage);
-    [0, 1].into_iter().for_each(|at| world.start_node(at));
-    assert_eq!(run_until_one_cluster(&mut world, &[0, 1]), cluster);
+    let join = world.nodes[0].join.clone();
+    let cluster = found_without_others(&mut world, &[0]);
+    run_for(&mut world, seconds(1));
+    world.crash(0, Crash::Power(PowerCutEffect::LoseAll));
+    world.nodes[0].join = join;
+    world.start_node(0);
+    assert_eq!(run_until_one_cluster(&mut world, &[0]), cluster);
 }
 
 #[test]
-fn a_node_restored_from_a_newer_backup_wins_if_early_and_is_fenced_if_late() {
-    for is_late in [false, true] {
-        let mut world = running_cluster(7, BootstrapLayout::Join);
-        let older = world.backup_of(0).unwrap();
-        run_for(&mut world, seconds(2));
-        stop_clients(&mut world);
-        let newer = world.backup_of(0).unwrap();
-        ALL_NODES
-            .into_iter()
-            .zip([&older, &older, &newer])
-            .for_each(|(at, backup)| world.restore_machine(at, backup));
-        stop_operator_mistakes(&mut world);
-        for at in [0, 1] {
-            start_without(&mut world, at, if is_late { &[2] } else { &[] });
-        }
-        if is_late {
-            run_until_one_cluster(&mut world, &[0, 1]);
-            world.start_node(2);
-            run_for(&mut world, seconds(6));
-            assert!(is_fenced(&world, 2));
-        } else {
-            let newest = start(&mut world, 2);
-            assert_eq!(run_until_one_cluster(&mut world, &ALL_NODES), newest);
-        }
-    }
-}
-
-/// A restored sole voter has a learner, on whose machine a sibling is then restored. Neither lists the other.
-#[test]
-fn a_sibling_at_a_learners_address_does_not_keep_a_restored_voter_from_serving() {
-    let mut world = running_cluster(16, BootstrapLayout::Join);
-    let backup = world.backup_of(0).unwrap();
-    world.crash(2, Crash::Kill);
-    world.restore_machine(0, &backup);
-    world.replace_with_empty(1);
-    world.nodes[1].wanted_role = JoinerWantedRole::Copy;
-    let restored = start_without(&mut world, 0, &ALL_NODES);
-    run_for(&mut world, seconds(15));
-    assert_eq!(world.nodes[1].volume.cluster, Some(restored));
-
-    world.restore_machine(1, &backup);
-    start_without(&mut world, 1, &ALL_NODES);
-    run_for(&mut world, seconds(5));
-    assert!(mark_count(&world, "a restored sole voter dialled a sibling at a learner's address") > 0);
-    let replica = &world.nodes[0].process.as_ref().unwrap().replica;
-    assert!(replica.membership().why_not_serving(replica.raft()).is_none());
-}
-
-#[test]
-fn a_restored_node_waits_only_for_addresses_that_do_not_answer() {
+fn old_members_that_return_after_init_has_founded_a_restored_cluster_are_fenced() {
     let mut world = running_cluster(8, BootstrapLayout::Join);
     let backup = world.backup_of(0).unwrap();
+    stop_operator_mistakes(&mut world);
+    ALL_NODES.into_iter().for_each(|at| world.crash(at, Crash::Kill));
     world.restore_machine(0, &backup);
-    [1, 2].into_iter().for_each(|at| world.replace_with_empty(at));
-    run_for(&mut world, seconds(2));
-    world.nodes[0].startup_wait = seconds(120);
-    let restored = start(&mut world, 0);
-    assert_eq!(run_until_one_cluster(&mut world, &ALL_NODES), restored);
+    found_without_others(&mut world, &[0]);
+
+    world.start_node(1);
+    run_for(&mut world, seconds(5));
+    assert!(is_fenced(&world, 1));
+}
+
+/// The ledger fails the test if the trial answers a client, or if a member stops.
+#[test]
+fn a_trial_at_a_stopped_members_address_takes_no_write_and_fences_nobody_even_after_init() {
+    for (seed, lists_others) in [(16, false), (17, true)] {
+        let mut world = running_cluster(seed, BootstrapLayout::Join);
+        let cluster = run_until_one_cluster(&mut world, &ALL_NODES);
+        let backup = world.backup_of(0).unwrap();
+        let shelved = world.start_trial_in_place_of(0, &backup, lists_others);
+
+        assert!(init_changes_nothing(&mut world, &[0]) && world.holds_restored_copy(0));
+        (0..world.clients.len()).for_each(|client| world.restart_client_at(client));
+        let before = world.answered_calls;
+        run_for(&mut world, seconds(3));
+        assert!(world.answered_calls > before, "seed {seed}: no client is served");
+
+        // The last member has no leader, and finds the trial at a voter's address.
+        world.crash(1, Crash::Kill);
+        assert!(init_changes_nothing(&mut world, &[0]));
+        world.start_node(1);
+        world.remount(0, shelved);
+        assert_eq!(run_until_one_cluster(&mut world, &ALL_NODES), cluster);
+        assert_eq!(world.nodes[2].process_number, 1);
+    }
 }
 
 #[test]
@@ -322,7 +319,7 @@ fn a_trial_restore_with_a_members_flags_fences_no_member_when_the_leader_stops()
         let (leader, backup) = (world.leader().unwrap(), world.backup_of(0).unwrap());
         let others: Vec<usize> = ALL_NODES.into_iter().filter(|at| *at != leader).collect();
         for like in [leader, others[0]] {
-            world.start_trial_restore(like, &backup, true).unwrap();
+            world.start_trial_restore(like, &backup, true, true).unwrap();
         }
         run_for(&mut world, seconds(3));
         world.crash(leader, Crash::Kill);
@@ -339,17 +336,19 @@ fn a_trial_restore_with_a_members_flags_fences_no_member_when_the_leader_stops()
 
 #[test]
 fn a_member_is_replaced_while_a_trial_restore_runs_with_the_leaders_flags() {
-    let mut world = running_cluster(11, BootstrapLayout::Join);
-    let (cluster, leader) = (run_until_one_cluster(&mut world, &ALL_NODES), world.leader().unwrap());
-    let (backup, replaced) = (world.backup_of(0).unwrap(), (leader + 1) % 3);
-    world.start_trial_restore(leader, &backup, true).unwrap();
-    world.replace_with_empty(replaced);
-    // The trial is the first to reach the new member.
-    let (one, other) = (LinkEnd::Node(leader), LinkEnd::Node(replaced));
-    world.links.set_cut_links([(one, other), (other, one)].into());
-    run_for(&mut world, seconds(4));
-    world.links.heal_partitions();
-    assert_eq!(run_until_one_cluster(&mut world, &ALL_NODES), cluster);
+    for is_founded in [false, true] {
+        let mut world = running_cluster(11, BootstrapLayout::Join);
+        let (cluster, leader) = (run_until_one_cluster(&mut world, &ALL_NODES), world.leader().unwrap());
+        let (backup, replaced) = (world.backup_of(0).unwrap(), (leader + 1) % 3);
+        world.start_trial_restore(leader, &backup, true, is_founded).unwrap();
+        world.replace_with_empty(replaced);
+        // The trial is the first to reach the new member.
+        let (one, other) = (LinkEnd::Node(leader), LinkEnd::Node(replaced));
+        world.links.set_cut_links([(one, other), (other, one)].into());
+        run_for(&mut world, seconds(4));
+        world.links.heal_partitions();
+        assert_eq!(run_until_one_cluster(&mut world, &ALL_NODES), cluster);
+    }
 }
 
 #[test]
@@ -374,7 +373,7 @@ fn a_member_is_replaced_while_a_foreign_cluster_dials_its_address() {
 }
 
 #[test]
-fn a_trial_restore_of_a_newer_backup_does_not_disturb_its_restored_sibling() {
+fn a_trial_restore_of_a_newer_backup_does_not_disturb_a_restored_cluster() {
     let mut world = running_cluster(13, BootstrapLayout::Join);
     let older = world.backup_of(0).unwrap();
     run_for(&mut world, seconds(2));
@@ -382,13 +381,10 @@ fn a_trial_restore_of_a_newer_backup_does_not_disturb_its_restored_sibling() {
     let newer = world.backup_of(0).unwrap();
     ALL_NODES.into_iter().for_each(|at| world.restore_machine(at, &older));
     let trials = [(0, &newer), (2, &older)]
-        .map(|(like, backup)| world.start_trial_restore(like, backup, false).unwrap());
-    let restored = start_without(&mut world, 1, &[0, 2]);
-    run_for(&mut world, seconds(6));
-    world.crash(1, Crash::Kill);
-    for at in [0, 1] {
-        start_without(&mut world, at, &[2]);
-    }
-    assert_eq!(run_until_one_cluster(&mut world, &[0, 1]), restored);
+        .map(|(like, backup)| world.start_trial_restore(like, backup, false, false).unwrap());
+    let restored = start(&mut world, 0);
+    [1, 2].into_iter().for_each(|at| world.start_node(at));
+    world.run_init(ALL_NODES.into(), None);
+    assert_eq!(run_until_one_cluster(&mut world, &ALL_NODES), restored);
     assert!(trials.iter().all(|at| world.nodes[*at].volume.is_trial && world.nodes[*at].process_number == 1));
 }

@@ -200,8 +200,7 @@ async fn serve_redis(
 
 /// Returns whether a node that stopped for `reason` will recover if it is started again on `dir`.
 fn is_mended_by_restart(reason: Option<&StopReason>, dir: &Path) -> bool {
-    // The node was restored from a backup, and has found that another restored node carries on the cluster. After a
-    // restart it joins that node.
+    // `init` founds the cluster on another restored node. After a restart this one joins it.
     if matches!(reason, Some(StopReason::GaveWay(_))) {
         return true;
     }

@@ -197,7 +197,7 @@ fn cluster_summary_lines(rows: &[NodeStatusRow]) -> Vec<String> {
 
         // The label of a node that awaits `raftmap init` advises running it. Omit the label if the node itself says
         // what it waits for, which is printed later: its handshakes may be failing, and `init` would not help.
-        let names_own_cause = info.state == BootstrapState::AwaitsInit
+        let names_own_cause = matches!(info.state, BootstrapState::AwaitsInit | BootstrapState::Restored)
             && about.as_ref().is_some_and(|about| about.waits_for.is_some());
         let (_, label) = bootstrap_state_labels(info.state);
         if let Some(state) = label

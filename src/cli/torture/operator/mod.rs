@@ -267,7 +267,7 @@ impl OperatorMistakeRunner<'_> {
             return Err("the restored cluster has the id of its source".into());
         }
 
-        // The restored cluster must have the data, and must accept a write. It would wait for any address in its flags.
+        // The restored cluster must have the data, and must accept a write. Alone on a new loopback port, it needs no `init`.
         trial.set_peer_flags(&[id], PeerFlags::Alone);
         self.start_extra_nodes(&mut trial, &[id]).await?;
         let clerk =

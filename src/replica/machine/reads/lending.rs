@@ -106,7 +106,7 @@ impl Replica {
         // The map must not be lent in these cases, in the order of the conditions:
         //
         // - The node must stop.
-        // - Its cluster is not initialized yet, or is a restored copy that may give way to another.
+        // - Its cluster is not initialized yet, or is a restored copy that waits for `init`.
         // - It has yet to apply the log that it found at startup.
         // - It still holds locks or expired keys that a cleanup is about to remove, or does not know the time.
         // - One of its tables is damaged.

@@ -42,13 +42,6 @@ impl Replica {
             return;
         }
 
-        // Membership may first have to store a fact that only the entries to be trimmed show. That fails on a full
-        // disk.
-        let is_prepared = self.membership.prepare_for_snapshot(index, effects);
-        if !is_prepared {
-            return;
-        }
-
         if let Some(SnapshotContent { image, configuration }) = self.snapshot.next.start_job() {
             let image = image.flushed_as(self.tables.flush_kind(&self.map, self.view()));
             effects.start_job(BackgroundJob::WriteSnapshot { image, configuration });

@@ -68,9 +68,9 @@ impl PeerAdmission {
     }
 
     /// Returns whether the network must report the peer that answers each dial, even if no connection results. An empty
-    /// node needs this to find its cluster, and a restored node to find other restored clusters.
+    /// node needs this to find its cluster.
     pub fn must_identify_peers(&self) -> bool {
-        !self.log.has_log() || self.is_restored_sole_voter() || self.has_restored_caller
+        !self.log.has_log()
     }
 }
 

@@ -94,6 +94,16 @@ impl PeerAdmission {
         let ours = self.hello_for(contact.id);
         let theirs = contact.hello();
 
+        // A restored copy passes for an empty node, but must not be given another log.
+        if self.log.restored_copy.is_some() && theirs.has_log() {
+            return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
+                "node {own} was restored and waits for init, but node {peer} belongs to a cluster: to join that cluster, start \
+                 node {own} with a new data directory; to replace it, stop node {peer}",
+                own = ours.node,
+                peer = contact.id
+            )));
+        }
+
         // Check 1. Only a peer that is who its certificate says, and that has the same certificate authority
         // (`cluster`), is trusted to prove this node wrong.
         if theirs.node == contact.id && theirs.cluster == ours.cluster {
@@ -186,8 +196,7 @@ impl PeerAdmission {
         }
     }
 
-    /// Returns the refusal of a peer of another cluster. The advice differs if both clusters were restored from the
-    /// same original, their *parent*.
+    /// Returns the refusal of a peer of another cluster.
     fn other_cluster_refusal(
         &self,
         contact: &PeerHandshake,
@@ -195,19 +204,10 @@ impl PeerAdmission {
         their_id: ClusterUuid,
     ) -> HandshakeRefusal {
         let own = self.local.hello.node;
-        let message = if self.has_same_parent(contact) {
-            format!(
-                "node {} (cluster {their_id}) and node {} (cluster {our_id}) were restored separately, and have different logs: \
-                 unless one is a trial, only one of the two clusters may go on",
-                contact.id, own
-            )
-        } else {
-            format!(
-                "node {} (cluster {their_id}) has the log of another cluster than node {} (cluster {our_id}), and nothing was \
-                 touched: one of the two was started on the wrong data directory, or with the wrong addresses",
-                contact.id, own
-            )
-        };
-        HandshakeRefusalCause::OtherCluster.with_message(message)
+        HandshakeRefusalCause::OtherCluster.with_message(format!(
+            "node {} (cluster {their_id}) has the log of another cluster than node {own} (cluster {our_id}), and nothing was \
+             touched: one of the two was started on the wrong data directory, or with the wrong addresses",
+            contact.id
+        ))
     }
 }

@@ -49,10 +49,9 @@ impl PeerAdmission {
     }
 
     /// Returns whether to dial all seed addresses even though a peer is connected. A node without a leader may find a
-    /// leader at another address. A node of a restored cluster looks for other clusters that were restored from the
-    /// same original.
+    /// leader at another address.
     pub fn dials_all_seed_addresses(&self) -> bool {
-        !self.log.has_leader() || self.is_restored_sole_voter() || self.has_restored_caller
+        !self.log.has_leader()
     }
 
     /// Returns the addresses to dial whichever node is there.

@@ -18,8 +18,8 @@
 //! old node 3 comes back, dials the address of node 1, and finds the restored cluster there. Node 3 must stop, or the
 //! old cluster could regain a quorum and accept writes beside the new one.
 //!
-//! A restore may also be a mere test of a backup, which must not stop a working cluster. Two conditions guard against
-//! that:
+//! A restore may also be a mere test of a backup, which must not stop a working cluster. A
+//! [restored copy](crate::replica::membership::restored) is no successor until it is founded, and two more conditions apply:
 //!
 //! - The restored cluster must answer at the address of one of this cluster's voters. This module checks that.
 //! - This node must have no leader. The code that handles [`HandshakeRefusalCause::Successor`] checks that, and until

@@ -32,9 +32,28 @@ pub(in crate::replica::membership) struct AdmissionLogSummary {
     pub(crate) leader: Option<NodeId>,
     /// Whether this node is still asking the voters if its data directory is stale, as it does after each start.
     pub(crate) is_in_startup_check: bool,
+    /// The cluster id and the restore epoch of the node's [restored copy](crate::replica::membership::restored), if it holds
+    /// one. The other fields then describe an empty log.
+    pub(crate) restored_copy: Option<(ClusterUuid, u32)>,
 }
 
 impl AdmissionLogSummary {
+    /// Returns the summary of a node that holds a restored copy with this `configuration`.
+    pub(crate) fn for_restored_copy(configuration: &Configuration) -> Self {
+        let empty = Arc::new(Configuration::from_bootstrap_voters(&[].into()));
+        Self {
+            newest: empty.clone(),
+            committed: empty,
+            configuration_positions: [Position::ZERO; 2],
+            cluster_id: None,
+            awaits_leader: false,
+            bootstrapped_alone: false,
+            leader: None,
+            is_in_startup_check: false,
+            restored_copy: Some((ClusterUuid::from_origin(&configuration.origin), configuration.era)),
+        }
+    }
+
     /// Returns whether the log has an entry or a snapshot. Only an empty log has a configuration without members.
     pub(crate) fn has_log(&self) -> bool {
         !self.newest.members.is_empty()

@@ -23,11 +23,7 @@ impl PeerAdmission {
 
     /// Builds the hello for `peer`.
     pub fn hello_for(&self, peer: NodeId) -> MemberHello {
-        let mut hello = self.local.hello.clone().with_log_state(&self.log.newest, &self.log.committed);
-        if let Some(info) = self.restored_info() {
-            hello = hello.with_restored_info(info);
-        }
-
+        let hello = self.local.hello.clone().with_log_state(&self.log.newest, &self.log.committed);
         hello.with_receiver_disk(self.known_disk_of(peer))
     }
 

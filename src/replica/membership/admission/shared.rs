@@ -14,9 +14,8 @@ use std::sync::Arc;
 
 use raftmap_storage::types::NodeId;
 
-use super::{AdmissionLogSummary, PeerAdmission, SiblingWait};
+use super::{AdmissionLogSummary, PeerAdmission};
 use crate::replica::effects::MembershipEffects;
-use crate::replica::membership::lineage::RestoreLineage;
 use crate::replica::membership::peers::Peer;
 use crate::wire::hello::MemberHello;
 
@@ -56,20 +55,6 @@ impl SharedAdmission {
         Arc::make_mut(&mut self.state)
     }
 
-    /// Sets what a restored node waits for.
-    pub(in crate::replica::membership) fn set_sibling_wait(&mut self, sibling_wait: SiblingWait) {
-        if self.sibling_wait != sibling_wait {
-            self.make_mut().sibling_wait = sibling_wait;
-        }
-    }
-
-    /// Sets whether another restored cluster has dialled this node recently.
-    pub(in crate::replica::membership) fn set_has_restored_caller(&mut self, has_restored_caller: bool) {
-        if self.has_restored_caller != has_restored_caller {
-            self.make_mut().has_restored_caller = has_restored_caller;
-        }
-    }
-
     /// Sets whether this node has had no leader for longer than elections take.
     pub(in crate::replica::membership) fn set_is_stranded(&mut self, is_stranded: bool) {
         if self.is_stranded != is_stranded {
@@ -80,11 +65,6 @@ impl SharedAdmission {
     /// Sets the bytes of memory that this node may use.
     pub(in crate::replica::membership) fn set_memory(&mut self, memory: Option<u64>) {
         self.make_mut().memory = memory;
-    }
-
-    /// Sets what is known about the restore that this log began with.
-    pub(in crate::replica::membership) fn set_lineage(&mut self, lineage: RestoreLineage) {
-        self.make_mut().lineage = Some(lineage);
     }
 
     /// Replaces the facts about the log, if they have changed.

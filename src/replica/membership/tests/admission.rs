@@ -274,3 +274,28 @@ fn a_peer_below_the_oldest_running_protocol_is_refused_with_both_versions() {
         assert!(node.membership.stop_reason().is_none());
     }
 }
+
+#[test]
+fn an_empty_node_prefers_the_cluster_that_it_dialled_to_any_inbound_peer() {
+    let (trial, stranger) = (
+        NodeSetup::with_snapshot(1, configuration_with_disks(CLUSTER_B, &[(1, 8)]))
+            .on_disk(8)
+            .copied_elsewhere()
+            .start(),
+        NodeSetup::with_snapshot(1, configuration_with_disks(CLUSTER_B, &[(1, 7), (3, 7)])).on_disk(7),
+    );
+    let mut node = NodeSetup::joiner(3).on_disk(9).start();
+    assert_eq!(node.accept(&trial), Some(HandshakeRefusalCause::Uninvited));
+    assert!(node.effects.files.is_empty());
+    assert_eq!(node.accept(&stranger.start()), None);
+    assert_eq!(
+        node.dial(&NodeSetup::with_snapshot(2, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start()),
+        None
+    );
+    assert_eq!(node.effects.disconnected, [NodeId(1)]);
+    assert_eq!(node.accept(&stranger.start()), Some(HandshakeRefusalCause::OtherCluster));
+    assert_eq!(
+        node.accept(&NodeSetup::with_snapshot(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start()),
+        None
+    );
+}

@@ -47,7 +47,7 @@ fn an_empty_node_that_dials_a_cluster_records_the_cluster_and_waits_for_a_leader
 
 #[test]
 fn a_standalone_node_bootstraps_at_once_unless_it_has_a_cluster_file_or_quarantined_files() {
-    let quarantine = Some(QuarantinedFiles { cluster_id: None, lineage: None, committed: None });
+    let quarantine = Some(QuarantinedFiles { cluster_id: None, duplicate_of: None, committed: None });
     for (recovered, bootstraps) in [
         (RecoveredMembership::default(), true),
         (empty_node_aware_of_cluster(1).recovered, false),
@@ -65,7 +65,7 @@ fn a_standalone_node_bootstraps_at_once_unless_it_has_a_cluster_file_or_quaranti
 fn quarantined_files_are_deleted_only_once_the_node_votes_in_the_same_cluster_again() {
     let check = |cluster_id, voters: &[(u64, u8)], is_deleted| {
         let recovered = RecoveredMembership {
-            quarantine: Some(QuarantinedFiles { cluster_id, lineage: None, committed: None }),
+            quarantine: Some(QuarantinedFiles { cluster_id, duplicate_of: None, committed: None }),
             ..RecoveredMembership::default()
         };
         let mut node = NodeSetup {

@@ -1,13 +1,9 @@
 //! Each guard by itself: a view goes in and a decision comes out, without Raft or a `Membership`.
 
-use super::siblings::{restored_node, with_own_writes};
 use super::*;
 use crate::replica::membership::admission::AdmissionLogSummary;
 use crate::replica::membership::peers::{ConnectionState, PeerTable};
-use crate::replica::membership::siblings::SiblingStop;
 use crate::wire::addresses::AddressFault;
-
-const STARTUP_WAIT_TICKS: u64 = 100;
 
 /// Returns the view of a node that has a leader and no connection.
 fn view_of(setup: &NodeSetup) -> SharedAdmission {
@@ -21,9 +17,9 @@ fn view_of(setup: &NodeSetup) -> SharedAdmission {
         awaits_leader: false,
         bootstrapped_alone: false,
         is_in_startup_check: false,
+        restored_copy: None,
     };
-    let lineage = setup.recovered.lineage;
-    SharedAdmission::new(PeerAdmission::new(setup.local_handshake(), log, PeerTable::default(), lineage))
+    SharedAdmission::new(PeerAdmission::new(setup.local_handshake(), log, PeerTable::default()))
 }
 
 fn member(id: u64) -> NodeSetup {
@@ -39,11 +35,6 @@ fn call_from(peer: &NodeSetup) -> PeerHandshake {
         dialled_address: None,
         handshake,
     }
-}
-
-/// Returns the handshake with which `peer` answers a dial of node 1.
-fn answer_from(peer: &NodeSetup) -> PeerHandshake {
-    PeerHandshake { dialled_address: Some(address(peer.id)), ..call_from(peer) }
 }
 
 /// Returns the view of member 1 while `peers` are connected.
@@ -95,66 +86,6 @@ fn a_connected_members_address_is_wrong_after_two_unanswered_probes() {
         addresses.record_probe(moved_address(2), AddressProbeResult::Unreachable("timed out".into()), 0);
         addresses.check(&view, 0);
         assert_eq!(addresses.wrong().first().map(|wrong| wrong.fault), fault);
-    }
-}
-
-#[test]
-fn a_new_caller_delays_changes_of_members_and_is_later_forgotten() {
-    let view = view_of(&restored_node(1, 5));
-    let mut siblings = Siblings::new(&view, STARTUP_WAIT_TICKS);
-    siblings.on_handshake(&call_from(&restored_node(2, 5)), &view, 50);
-    (1..=3).for_each(|id| siblings.on_seed_answered(&address(id)));
-    assert_eq!(siblings.update_wait(&view, 249), SiblingWait::Nothing);
-    assert!(siblings.delays_change(&view, 249));
-    assert!(!siblings.delays_change(&view, 250));
-
-    siblings.expire(&view, 549);
-    assert!(siblings.has_caller());
-    siblings.expire(&view, 550);
-    assert!(!siblings.has_caller());
-}
-
-#[test]
-fn a_seed_with_the_own_id_is_probed_once_and_only_a_twin_outlasts_the_startup_wait() {
-    for (cluster, wait) in [(CLUSTER_A, SiblingWait::Nothing), (CLUSTER_B, SiblingWait::Sibling)] {
-        let mut view = view_of(&restored_node(1, 5));
-        view.set_sibling_wait(SiblingWait::Answers);
-        let mut siblings = Siblings::new(&view, STARTUP_WAIT_TICKS);
-        assert!(!siblings.begin_same_id_probe(&address(9)));
-        assert!(siblings.begin_same_id_probe(&address(2)));
-        assert!(!siblings.begin_same_id_probe(&address(2)));
-
-        siblings.on_seed_answered(&address(3));
-        let found = AddressProbeResult::Node { incarnation: incarnation(1), cluster_id: Some(cluster) };
-        siblings.on_same_id_probe(&address(2), &found, &view);
-        assert_eq!(siblings.update_wait(&view, STARTUP_WAIT_TICKS), wait);
-    }
-}
-
-#[test]
-fn an_outranked_node_stops_once_it_is_dialled_and_gives_way_only_if_nothing_is_lost() {
-    let decide = |ours: NodeSetup, quarantine: Option<&QuarantinedFiles>| {
-        let view = view_of(&ours);
-        let theirs = with_own_writes(restored_node(2, 6));
-        let mut siblings = Siblings::new(&view, STARTUP_WAIT_TICKS);
-        siblings.on_handshake(&answer_from(&theirs), &view, 0);
-        assert!(siblings.decide_stop(&view, Index(9), quarantine).is_none());
-        siblings.on_handshake(&call_from(&theirs), &view, 0);
-        siblings.decide_stop(&view, Index(9), quarantine).unwrap()
-    };
-
-    let stop = decide(restored_node(1, 5), None);
-    let SiblingStop::GiveWay { lineage, .. } = stop else { panic!("{stop:?}") };
-    assert!(lineage.has_yielded);
-    assert_eq!(lineage.no_writes_through, Some(Index(9)));
-
-    let quarantine = QuarantinedFiles { cluster_id: None, lineage: None, committed: None };
-    for (stop, why) in [
-        (decide(restored_node(1, 5), Some(&quarantine)), "`damaged`"),
-        (decide(restored_node(1, 7), None), "newer source"),
-        (decide(with_own_writes(restored_node(1, 5)), None), "writes of its own"),
-    ] {
-        assert!(matches!(&stop, SiblingStop::Fence { message } if message.contains(why)), "{stop:?}");
     }
 }
 

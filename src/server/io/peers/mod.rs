@@ -9,11 +9,9 @@
 //!   replica's inbox.
 //! - **Snapshots.** Each arrives on a stream of its own, and goes to the [`SnapshotReceiver`].
 //!
-//! Three more terms occur:
+//! Two more terms occur:
 //!
 //! - *Discovery* dials the *seed* addresses, which are configured addresses at which any node may answer.
-//! - Only one of several siblings (see `replica::membership::siblings`) may continue, so a restored node does not
-//!   serve before it has heard who runs at its seed addresses.
 //! - A peer is known by its incarnation (see `replica::membership::peers`), which includes its disk id.
 //!
 //! [`PeerSender`] handles the other direction.
@@ -36,7 +34,7 @@ use super::inbox::{Inbox, InboxLane, InboxPushError};
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::WILDCARD_DISK_ID;
 use crate::replica::machine::ReplicaInput;
-use crate::replica::membership::{PeerAdmission, PeerEvent, PeerHandshake, SiblingWait};
+use crate::replica::membership::{PeerAdmission, PeerEvent, PeerHandshake};
 use crate::server::io::node_state::{ConnectedPeer, SharedNodeState, lock};
 use crate::server::io::snapshot::receive::{IncomingSnapshot, SnapshotReceiveError, SnapshotReceiver};
 use crate::wire::handshake::{Handshake, PeerNote};
@@ -72,28 +70,9 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
     }
 
     /// Returns whether this node must see the hello of every node that discovery finds. An empty node needs that to
-    /// find its cluster, and a restored node to find its siblings.
+    /// find its cluster.
     fn checks_all_discovery_addresses(&self) -> bool {
         self.admission().must_identify_peers()
-    }
-
-    /// Tells a replica that is waiting for siblings that a node has answered at the seed `address`.
-    fn on_discovery_address_answered(&self, address: &str) {
-        if let Some(address) = address.parse().ok()
-            && self.admission().sibling_wait() != SiblingWait::Nothing
-        {
-            self.report_event(PeerEvent::SeedAnswered(address));
-        }
-    }
-
-    /// Tells a replica that is waiting for siblings that the node at the seed `address` has this node's id. That node
-    /// may be this process or another process.
-    fn on_discovery_found_own_node_id(&self, address: &str) {
-        if let Some(address) = address.parse().ok()
-            && self.admission().sibling_wait() != SiblingWait::Nothing
-        {
-            self.report_event(PeerEvent::SeedAnsweredWithOwnId(address));
-        }
     }
 
     /// Returns whether the process that is connected as `peer` may be keeping out the right process with that id.

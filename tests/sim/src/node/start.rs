@@ -132,7 +132,6 @@ impl SimNode {
     fn options(&self, config: NodeConfig) -> NodeOptions {
         let mut options = self
             .with_advertise_flag(NodeOptions::of(config))
-            .startup_wait(self.startup_wait)
             .join(self.join.iter().chain(&self.repaired_by).map(|address| (*address).into()));
 
         options = match self.wanted_role {

@@ -13,10 +13,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmap::Address;
-use raftmap::admin::init_addresses;
+use raftmap::admin::init_addresses::{self, ReportedAddresses};
+use raftmap::replica::machine::Replica;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::client::{Refusal, Response, ResponseBody};
-use raftmap::wire::cluster::ClusterInitRequest;
+use raftmap::wire::cluster::{ClusterInfo, ClusterInitRequest};
 
 use super::mistakes::PeerFlagChoice;
 use super::{BootstrapLayout, Mistake};
@@ -129,23 +130,35 @@ impl World {
         self.nodes[home].advertise.filter(|advertised| *advertised != node_address(home))
     }
 
+    fn responsive_replica(&self, at: usize) -> Option<&Replica> {
+        Some(&self.nodes.get(at)?.process.as_ref().filter(|_| self.is_responsive(at))?.replica)
+    }
+
+    /// The addresses that these machines report to `init`.
+    pub(super) fn reported_addresses(&self, places: &[usize]) -> ReportedAddresses {
+        let reported = |at: &usize| {
+            Some((self.nodes[*at].config.id, self.responsive_replica(*at)?.membership().address_report()))
+        };
+        places.iter().filter_map(reported).collect()
+    }
+
+    /// What `init` hears at these addresses.
+    pub(super) fn nodes_found_at(&self, addresses: BTreeSet<Address>) -> BTreeMap<Address, ClusterInfo> {
+        let ask = |address: Address| {
+            let there = self.responsive_replica(node_index_of(address.socket()?))?;
+            Some((address, there.membership().cluster_info(there.raft())))
+        };
+        addresses.into_iter().filter_map(ask).collect()
+    }
+
     /// Whether `init` sends its request. If `init` refuses, the operator corrects the flags.
     pub(super) fn passes_address_check(&mut self, places: &[usize], request: &ClusterInitRequest) -> bool {
         if !self.has_wrong_addresses() {
             return true;
         }
-        let replica =
-            |at: usize| Some(&self.nodes[at].process.as_ref().filter(|_| self.is_responsive(at))?.replica);
-        let reported =
-            |at: &usize| Some((self.nodes[*at].config.id, replica(*at)?.membership().address_report()));
-        let reported = places.iter().filter_map(reported).collect();
-        let found = init_addresses::unlisted_addresses_to_dial(request, &reported).into_iter().filter_map(
-            |address| {
-                let there = replica(node_index_of(address.socket()?))?;
-                Some((address, there.membership().cluster_info(there.raft())))
-            },
-        );
-        match init_addresses::check_reported_addresses(request, &reported, &found.collect()) {
+        let reported = self.reported_addresses(places);
+        let found = self.nodes_found_at(init_addresses::unlisted_addresses_to_dial(request, &reported));
+        match init_addresses::check_reported_addresses(request, &reported, &found) {
             Ok(None) => {}
             Ok(Some(_)) => return false,
             Err(_) => {

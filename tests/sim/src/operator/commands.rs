@@ -10,7 +10,7 @@ use raftmap::restore::{AcceptLostWrites, read_sources_on};
 use raftmap::settings::MAX_RAFT_STATE_MIN;
 use raftmap::storage::model::ModelFs;
 use raftmap::wire::client::{RequestBody, Response, ResponseBody};
-use raftmap::wire::cluster::ClusterInitRequest;
+use raftmap::wire::cluster::{ClusterInitRequest, RestoredCopyRequest};
 
 use super::mistakes::PeerFlagChoice;
 use super::{OperatorStep, Volume};
@@ -38,8 +38,12 @@ pub enum OperatorCommand {
     Inspect { machines: Vec<usize>, killed: Option<Duration> },
     /// The bootstrap request of `init` arrives.
     Request(OperatorInit, ClusterInitRequest),
-    /// The machine has been asked to bootstrap.
+    /// The request of `init` about a restored copy arrives at this machine.
+    RestoredRequest(usize, OperatorInit, RestoredCopyRequest),
+    /// The machine has been asked to found a cluster.
     Requested(usize, OperatorInit),
+    /// A machine has been asked to set its restored copy aside.
+    AskedToSetAside,
     /// The disk replacement script asks the leader for `tolerates`, the number of further failures that the cluster survives.
     Poll { until: Duration },
     /// The script awaits its response. `existing` lists the incarnations that had a log when it sent the request.
@@ -54,12 +58,19 @@ impl World {
             OperatorStep::Remount { at, shelved } => self.remount(at, shelved),
             OperatorStep::EndOutage { reverted, behind } => self.end_outage(&reverted, &behind),
             OperatorStep::Replace { at, leader } => self.replace_disk(at, leader),
+            OperatorStep::Restart(at) => {
+                self.stop_machine(at);
+                self.start_node(at);
+            }
             OperatorStep::CheckLiveness => self.check_clusters_serve(),
             OperatorStep::Command(OperatorCommand::Inspect { machines: places, killed }) => {
                 self.inspect_nodes_for_init(places, killed)
             }
             OperatorStep::Command(OperatorCommand::Request(init, request)) => {
                 self.send_init_request(init, request)
+            }
+            OperatorStep::Command(OperatorCommand::RestoredRequest(at, init, request)) => {
+                self.send_restored_request(at, init, request)
             }
             OperatorStep::Command(OperatorCommand::Poll { until }) => self.poll_fault_tolerance(until),
             OperatorStep::Command(other) => unreachable!("{other:?} waits for an answer"),
@@ -79,19 +90,26 @@ impl World {
         }
     }
 
-    fn schedule_command(&mut self, time: Duration, command: OperatorCommand) {
+    pub(super) fn schedule_command(&mut self, time: Duration, command: OperatorCommand) {
         self.schedule_after(time, Event::Operator(OperatorStep::Command(command)));
     }
 
     // ---- init ----
 
-    pub(super) fn run_init(&mut self, places: Vec<usize>, killed: Option<Duration>) {
+    /// Runs `init` with these machines, until it is done or the time `killed` has come.
+    pub fn run_init(&mut self, places: Vec<usize>, killed: Option<Duration>) {
         let time = self.draw_init_delay(Duration::from_secs(1));
         self.schedule_command(time, OperatorCommand::Inspect { machines: places, killed });
     }
 
+    /// Runs `init` with these machines, and kills it at a random time.
+    pub(super) fn run_init_for_a_while(&mut self, places: Vec<usize>) {
+        let time = self.rngs.fault.duration_between(Duration::from_millis(10), Duration::from_secs(15));
+        self.run_init(places, Some(self.now + time));
+    }
+
     /// Draws the delay of a step of `init`. Most are short, so that most mistakes hit a cluster that exists.
-    fn draw_init_delay(&mut self, longest: Duration) -> Duration {
+    pub(super) fn draw_init_delay(&mut self, longest: Duration) -> Duration {
         let longest = self.rngs.follow_up.pick(&[POLL_INTERVAL, POLL_INTERVAL, POLL_INTERVAL, longest]);
         self.rngs.follow_up.duration_between(Duration::from_millis(1), longest)
     }
@@ -169,6 +187,11 @@ impl World {
                     ),
                 );
             }
+            Ok(InitStep::Restore(plan)) => {
+                if self.carry_out_restore_plan(&places, plan).is_err() {
+                    return;
+                }
+            }
             Ok(InitStep::AwaitCluster(_) | InitStep::AwaitNodes(_)) => {}
             Ok(InitStep::AwaitRead(..)) | Err(_) => return,
         }
@@ -177,7 +200,8 @@ impl World {
 
     // ---- restore ----
 
-    /// Restores from some volumes, mounted or not and damaged or not: as a trial at a new address, or in place of a member.
+    /// Restores from some volumes, mounted or not and damaged or not: as a trial at a new address, or in place of a member,
+    /// on which `init` is then run.
     pub(super) fn restore_from_random_volumes(&mut self, member: usize) {
         let mounted = self
             .member_machines()
@@ -252,6 +276,7 @@ impl World {
             return self.start_node(at);
         }
         self.restart_with_change(&[at], mount);
+        self.run_init_for_a_while(vec![at]);
     }
 
     // ---- The disk replacement script ----

@@ -25,6 +25,7 @@ use raftmap::wire::client::{Response, ResponseBody};
 
 use super::commands::OperatorInit;
 use super::liveness::LivenessPhase;
+use super::restores::BackupFacts;
 use super::rollbacks::CopySign;
 use crate::history::{self, RecordedCall, RecordedOutcome};
 use crate::shadow::EntryFingerprint;
@@ -36,8 +37,6 @@ pub struct Volume {
     /// The first cluster id that the directory's node has had.
     pub cluster: Option<ClusterUuid>,
     pub disk: Option<DiskId>,
-    /// The restored node has applied its log up to this index, and has found no write in it.
-    pub unwritten_through: Option<Index>,
     /// Whether the node, with an empty log, was repaired or connected to a member whose configuration names disk ids.
     pub knows_of_existing_log: bool,
     /// The cluster of the files that a repair has quarantined.
@@ -60,10 +59,12 @@ pub struct Volume {
     pub is_restored: bool,
     /// Whether the directory is a trial: restored on a machine that no member lists.
     pub is_trial: bool,
-    /// Whether a process on this restored directory has heard from every machine in its list, and so may have taken writes.
-    pub has_heard_all_listed: bool,
-    /// Whether the node has stopped in order to quarantine this restored copy, for a sibling that lists it.
-    pub has_yielded_to_sibling: bool,
+    /// The backup from which the directory was restored, if its source was one.
+    pub backup: Option<BackupFacts>,
+    /// Whether a process on this restored directory has rightly gone on without `init`.
+    pub has_started_alone: bool,
+    /// `init` has asked this volume's node to set its restored copy aside.
+    pub was_asked_to_set_aside: bool,
     /// `init` has sent its request to this volume's node. The node may have granted it although no response came.
     pub was_asked_to_init: bool,
     /// The quarantined files are a restored copy without writes, with this parent.
@@ -181,7 +182,7 @@ impl World {
         self.check_map_is_the_leaders(node_index);
         self.check_fenced_in_time(node_index);
         self.check_suspicion_is_justified(node_index);
-        self.record_unwritten_log(node_index);
+        self.check_restored_node_waits(node_index);
         let node = &mut self.nodes[node_index];
         node.configuration =
             node.process.as_ref().map(|process| process.replica.raft().configuration().clone());
@@ -472,7 +473,6 @@ impl World {
         let Ok(ResponseBody::Written { index, .. }) = &response.body else { return };
         let Some(id) = id else { panic!("node {node} acknowledges a write before its cluster has an id") };
         self.check_not_fenced(node_index);
-        self.check_restored_node_may_acknowledge(node_index, id);
         if self.cluster_record(id).acknowledged.is_empty() {
             self.check_first_write(id);
         }
@@ -510,7 +510,7 @@ impl World {
         self.trace.sometimes("a cluster created by init acknowledged a write");
     }
 
-    /// Checks that the quarantined files that a node deletes belong to its own cluster, or to a sibling without writes.
+    /// Checks that the quarantined files that a node deletes belong to its own cluster, or are a copy of its sources.
     pub fn check_quarantine_deletion(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
         let (had, has) = (node.volume.quarantined.take(), node.volume.cluster);

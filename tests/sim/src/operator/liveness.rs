@@ -1,18 +1,15 @@
 //! Liveness in worlds with an operator. The mistakes are not undone: stray nodes and copies keep running. Each cluster with a
 //! connected quorum of healthy members must serve. Then all machines are wiped, and `init` must found a cluster.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmap::cluster::ClusterUuid;
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::Configuration;
-use raftmap::replica::membership::SiblingWait;
 use raftmap::wire::client::RequestBody;
 
 use super::{OperatorCommand, OperatorStep};
 use crate::members::AdminRequester;
-use crate::node::SimNode;
 use crate::setup::node_address;
 use crate::world::{Event, World};
 
@@ -47,6 +44,9 @@ impl World {
         // Which damage a cluster can repair is checked in worlds with one log.
         (0..self.nodes.len()).for_each(|at| self.undo_table_damage(at));
         (0..self.nodes.len()).for_each(|at| self.heal_and_restart_node(at));
+        if let Some(machines) = self.machines_of_sound_joint_restore() {
+            self.run_init(machines, None);
+        }
         self.schedule_after(SETTLE_DELAY, Event::Operator(OperatorStep::CheckLiveness));
     }
 
@@ -65,7 +65,6 @@ impl World {
     }
 
     pub(super) fn check_clusters_serve(&mut self) {
-        self.drop_dead_addresses_of_restored_nodes();
         let since = self.ledger.liveness.since;
         let serves = |id: &ClusterUuid| self.ledger.clusters[id].last_served_at.is_some_and(|at| at > since);
         let follows = |at: &usize| {
@@ -89,6 +88,9 @@ impl World {
             _ if self.ledger.liveness.is_untouched && !is_deployed => {
                 Some("empty machines do not become a cluster".into())
             }
+            _ if self.machines_of_sound_joint_restore().is_some() && !is_deployed => {
+                Some("restored machines do not become a cluster".into())
+            }
             (None, Some(before)) if self.answered_calls < before + FINAL_RESPONSES_MIN => {
                 Some("clients are not served by a new cluster".into())
             }
@@ -110,31 +112,6 @@ impl World {
             );
         }
         self.schedule_after(LIVENESS_CHECK_INTERVAL, Event::Operator(OperatorStep::CheckLiveness));
-    }
-
-    /// Follows the advice of each restored node that waits for a machine that will not return: restarts the node without that
-    /// machine's address.
-    fn drop_dead_addresses_of_restored_nodes(&mut self) {
-        let is_dead = |node: &&SimNode| {
-            let is_stale = node.disk.peek(&node.dir().join("FORGOT")).is_some();
-            node.process.is_none()
-                && (node.is_retired || node.refuses_to_start || node.volume.is_damaged || is_stale)
-        };
-        let dead: Vec<SocketAddr> =
-            self.nodes.iter().filter(is_dead).map(|node| node.config.listen).collect();
-
-        for at in 0..self.nodes.len() {
-            let Some(process) = &self.nodes[at].process else { continue };
-            let (peers, join) = &process.peers_and_join;
-            let waits = process.replica.membership().admission().sibling_wait() != SiblingWait::Nothing;
-            if !waits || !peers.values().chain(join).any(|address| dead.contains(address)) {
-                continue;
-            }
-
-            self.drop_addresses(at, &dead);
-            self.trace.sometimes("a dead address was dropped from a restored node's list");
-            self.crash_and_restart(at);
-        }
     }
 
     /// Wipes all machines, and deploys a new cluster at the addresses that the clients know.
@@ -194,8 +171,7 @@ impl World {
         let must_serve = !cluster.may_diverge
             && (can_be_cleared || !sound.iter().any(|at| self.is_suspect(*at)))
             && are_connected
-            && !sound.iter().any(awaits_init)
-            && !sound.iter().any(|at| self.lists_restored_cluster(*at))
+            && !sound.iter().any(|at| awaits_init(at) || self.holds_restored_copy(*at))
             && is_quorum(committed)
             && newest.all(|configuration| configuration.is_some_and(is_quorum));
         must_serve.then(|| {

@@ -65,7 +65,7 @@ pub enum Mistake {
     Advertise,
     /// `restore` is run on every machine.
     RestoreEverywhere,
-    /// A backup is restored on a new machine, which is started with a member's flags.
+    /// A backup is restored on a new machine or on a stopped member's, and is started with that member's flags.
     TrialRestore,
 }
 
@@ -273,11 +273,17 @@ impl World {
 
     fn unmount_temporarily(&mut self, node_index: usize) {
         let shelved = self.unmount_and_keep_volume(node_index);
+        self.schedule_remount(node_index, shelved);
+    }
+
+    /// Lets a kept volume come back to its machine after a while.
+    pub(super) fn schedule_remount(&mut self, node_index: usize, shelved: usize) {
         let time = self.rngs.fault.duration_between(Duration::from_secs(1), Duration::from_secs(20));
         self.schedule_after(time, Event::Operator(OperatorStep::Remount { at: node_index, shelved }));
     }
 
-    pub(super) fn remount(&mut self, node_index: usize, shelved: usize) {
+    /// Restarts the machine on the volume that was kept under the index `shelved`.
+    pub fn remount(&mut self, node_index: usize, shelved: usize) {
         if self.fault_schedule.has_ended() || self.nodes[node_index].is_retired {
             return;
         }

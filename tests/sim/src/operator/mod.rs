@@ -67,6 +67,8 @@ pub enum OperatorStep {
     EndOutage { reverted: Vec<usize>, behind: Vec<usize> },
     /// The disk replacement script replaces this machine's disk, and polls `leader` again.
     Replace { at: usize, leader: usize },
+    /// This machine is restarted, so that its changed flags apply.
+    Restart(usize),
     /// The next step of a command.
     Command(OperatorCommand),
     /// Checks that every cluster that must serve does.

@@ -1,20 +1,22 @@
-//! Restores that deviate from the manual: one on every machine, as etcd requires, and a *trial*: a test restore on a new machine
-//! that keeps a member's flags. Clusters that were restored from one parent are *siblings*.
+//! Restores on every machine, as etcd requires, and *trials*: test restores that keep a member's flags, on a new machine or on
+//! that member's own.
 //!
-//! - A restored sole voter acknowledges its first write only after all its addresses have answered. After a later restart it
-//!   waits for them until its startup wait is over.
-//! - If every machine is restored and lists all others, only one cluster ever serves, whatever the partitions and restarts.
-//! - Two siblings that have dialled each other do not both keep serving, unless both have gained members.
-//! - A restored copy is quarantined only if it has acknowledged no write, and only for a sibling that lists it.
-//! - A restart does not make a restored copy without writes rank as one with writes.
+//! - A restored node answers no client and is nobody's successor until `init` has asked it to found its cluster. Only a node that
+//!   lists no other may skip that, and not at the address of one of several members in its backup.
+//! - `init` founds no restored cluster while a member of a cluster answers at such an address, and discards no newer backup.
+//! - If every machine is restored and lists all others, only one cluster ever serves, whatever the partitions, the restarts and
+//!   the lists of `init`. In the end one does serve.
+//! - A restored copy is quarantined only for `init`, and only if it has acknowledged no write.
 //! - No empty node joins a trial whose address it does not list.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::NodeConfig;
+use raftmap::admin::InitError;
+use raftmap::admin::init_plan::InitStep;
+use raftmap::admin::init_restored::RestorePlan;
 use raftmap::cluster::ClusterUuid;
 use raftmap::restore::{AcceptLostWrites, read_sources_on};
 use raftmap::server::io::snapshot::save;
@@ -22,27 +24,37 @@ use raftmap::settings::MAX_RAFT_STATE_MIN;
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::file_name;
+use raftmap::wire::client::RequestBody;
+use raftmap::wire::cluster::RestoredCopyRequest;
 
 use super::mistakes::PeerFlagChoice;
-use super::{Mistake, Volume};
+use super::{Mistake, OperatorCommand, OperatorInit, OperatorStep, Volume};
 use crate::damage::copy_disk;
+use crate::members::AdminRequester;
 use crate::node::CLUSTER;
 use crate::rng::SimRng;
 use crate::setup::{Setup, node_address, node_index_of};
 use crate::shadow::ShadowLog;
 use crate::tables::{files_and_tables, table_names};
-use crate::world::World;
+use crate::world::{Event, World};
 
-/// Siblings that have dialled each other have decided within this time which one continues.
-const SIBLING_RESOLUTION_TIMEOUT: Duration = Duration::from_secs(4);
-/// The longest time between two dials of an address that answers.
-const REDIAL_INTERVAL_MAX: Duration = Duration::from_millis(1_500);
+/// How long a trial runs alone before it gets a member's flags.
+const TRIAL_FOUNDING_DURATION: Duration = Duration::from_millis(300);
 /// The directory that holds the source of a restore.
 const SOURCE_DIR: &str = "/left";
 
 /// A backup or a data directory, as the only files of a disk.
 #[derive(Clone)]
-pub struct RestoreSource(ModelFs, PathBuf);
+pub struct RestoreSource(ModelFs, PathBuf, Option<BackupFacts>);
+
+/// What the world knows of a backup.
+#[derive(Clone, Debug)]
+pub struct BackupFacts {
+    /// The term and the index of its last entry.
+    end: (u64, u64),
+    /// The machine of each member that it lists, if it has the address.
+    members: Vec<Option<usize>>,
+}
 
 /// A restore on every machine, each of which lists all the others.
 #[derive(Debug)]
@@ -50,25 +62,8 @@ pub(super) struct JointRestore {
     machines: Vec<usize>,
     /// The cluster that has answered a client since.
     serving: Option<ClusterUuid>,
-}
-
-/// The handshakes that one process has seen.
-#[derive(Debug, Default)]
-pub(super) struct HandshakeHistory {
-    /// The machines whose handshakes the process has read.
-    machines: BTreeSet<usize>,
-    /// The other clusters that the process has dialled, with the first and last time of the current series of dials.
-    dialled: BTreeMap<ClusterUuid, (Duration, Duration)>,
-    /// The process has dialled a node with a log of another origin, whose cluster id is not committed yet.
-    has_dialled_unnamed_cluster: bool,
-    /// The other clusters that have dialled the process.
-    callers: BTreeSet<ClusterUuid>,
-}
-
-impl HandshakeHistory {
-    pub(super) fn has_dialled_another_cluster(&self) -> bool {
-        !self.dialled.is_empty() || self.has_dialled_unnamed_cluster
-    }
+    /// Whether `init` must succeed: the sources are of one cluster, and no other machine is left.
+    must_serve: bool,
 }
 
 impl Setup {
@@ -98,7 +93,12 @@ impl World {
         let node = &self.nodes[node_index];
         let backup = node.without_disk_faults(write);
         assert!(backup.is_ok() || self.damaged_tables.affects(node), "{backup:?}");
-        Some(RestoreSource(disk, dir.join(file_name(backup.ok()?.position))))
+
+        let position = backup.ok()?.position;
+        let addresses = configuration.members_and_leaving_voters().map(|(_, member)| member.address.as_ref());
+        let members = addresses.map(|address| address?.socket().map(node_index_of)).collect();
+        let facts = BackupFacts { end: (position.term.0, position.index.0), members };
+        Some(RestoreSource(disk, dir.join(file_name(position)), Some(facts)))
     }
 
     /// A copy of a machine's data directory.
@@ -109,12 +109,16 @@ impl World {
                 disk.put(&Path::new(SOURCE_DIR).join(path.file_name().expect("a file")), bytes);
             }
         }
-        RestoreSource(disk, SOURCE_DIR.into())
+        RestoreSource(disk, SOURCE_DIR.into(), None)
     }
 
     /// Stops the machine, unmounts its volume, and mounts one restored from `source`. If the source is refused, the volume is
     /// empty.
-    pub fn restore_machine(&mut self, node_index: usize, RestoreSource(source, path): &RestoreSource) {
+    pub fn restore_machine(
+        &mut self,
+        node_index: usize,
+        RestoreSource(source, path, backup): &RestoreSource,
+    ) {
         self.stop_machine(node_index);
         self.unmount_and_keep_volume(node_index);
         let disk = copy_disk(source, self.rngs.disk.draw());
@@ -135,11 +139,12 @@ impl World {
         self.mount_volume(
             node_index,
             restored,
-            Volume { parent, is_restored: true, has_log: true, ..Volume::default() },
+            Volume { parent, backup: backup.clone(), is_restored: true, has_log: true, ..Volume::default() },
         );
     }
 
     /// Restores every machine: from one backup, from a backup of its own, or from its directory. Most machines keep their flags.
+    /// Then runs `init`, and perhaps another one that lists too few and is killed.
     pub(super) fn restore_everywhere(&mut self, one: usize) {
         let (homes, kind) = (self.member_machines(), self.rngs.fault.below(4));
         let Some(backup) = self.backup_of(one) else { return };
@@ -162,7 +167,14 @@ impl World {
         self.trace.sometimes("every machine was restored");
         self.expect_one_restored_cluster();
         let skew = self.operator().start_skew;
-        homes.into_iter().for_each(|at| self.schedule_start_within(at, skew));
+        homes.iter().for_each(|at| self.schedule_start_within(*at, skew));
+
+        if self.rngs.fault.below(2) == 0 {
+            let mut fewer = homes.clone();
+            fewer.remove(self.rngs.fault.index_below(homes.len()));
+            self.run_init_for_a_while(fewer);
+        }
+        self.run_init(homes, None);
     }
 
     /// Demands from now on that the members' machines serve as one cluster at most, if all were just restored and list each
@@ -176,7 +188,13 @@ impl World {
             node.volume.is_restored && machines.iter().all(|other| other == at || listed.contains(other))
         };
         if machines.iter().all(is_restored_with_full_list) {
-            self.ledger.joint_restore = Some(JointRestore { machines, serving: None });
+            let parent = self.nodes[machines[0]].volume.parent;
+            let is_usable = |(at, node): (usize, &crate::node::SimNode)| match machines.contains(&at) {
+                true => !node.is_retired && parent.is_some() && node.volume.parent == parent,
+                false => node.is_retired,
+            };
+            let must_serve = self.nodes.iter().enumerate().all(is_usable);
+            self.ledger.joint_restore = Some(JointRestore { machines, serving: None, must_serve });
         }
     }
 
@@ -189,11 +207,13 @@ impl World {
     }
 
     /// Starts a trial on a new machine, with the id and peers of the machine at `like`, and perhaps advertising its address.
+    /// If it `is_founded`, it first runs without the peers, and gets the request of an `init` that reaches no member.
     pub fn start_trial_restore(
         &mut self,
         like: usize,
         source: &RestoreSource,
         keeps_address: bool,
+        is_founded: bool,
     ) -> Option<usize> {
         let at = self.create_machine_like(like)?;
         self.nodes[at].join = self.nodes[like].join.clone();
@@ -205,15 +225,69 @@ impl World {
         }
         self.nodes[at].volume.is_trial = true;
         self.trace.sometimes("a trial restore started with a member's flags");
-        self.start_node(at);
+        if is_founded {
+            self.start_and_found_trial(at);
+        } else {
+            self.start_node(at);
+        }
         Some(at)
     }
 
-    /// Starts a trial. Meanwhile a member may be replaced, or the leader may restart.
+    /// Founds a cluster on the trial at `at` alone, and then restarts it with its flags.
+    fn start_and_found_trial(&mut self, at: usize) {
+        let line = (self.nodes[at].config.peers.clone(), self.nodes[at].join.clone());
+        self.set_peer_flags(at, PeerFlagChoice::Alone);
+        self.start_node(at);
+        (self.nodes[at].config.peers, self.nodes[at].join) = line;
+
+        if let Ok(InitStep::Restore(plan)) = self.next_init_step(&[at]) {
+            let init = OperatorInit { machines: vec![at], inspected_at: self.now };
+            self.send_restored_request(at, init, RestoredCopyRequest::Found(plan.init));
+        }
+        self.schedule_after(TRIAL_FOUNDING_DURATION, Event::Operator(OperatorStep::Restart(at)));
+    }
+
+    /// Stops a member, and starts a trial in its place, with or without its flags. Returns the member's volume, as
+    /// [`remount`](Self::remount) takes it.
+    pub fn start_trial_in_place_of(
+        &mut self,
+        member: usize,
+        source: &RestoreSource,
+        lists_others: bool,
+    ) -> usize {
+        let shelved = self.ledger.unmounted.len();
+        self.restore_machine(member, source);
+
+        // The changed flags apply to this one start only.
+        let line = (self.nodes[member].config.peers.clone(), self.nodes[member].join.clone());
+        if !lists_others {
+            self.set_peer_flags(member, PeerFlagChoice::Alone);
+        }
+        self.trace.sometimes("a trial restore started at a stopped member's address");
+        self.start_node(member);
+        (self.nodes[member].config.peers, self.nodes[member].join) = line;
+        shelved
+    }
+
+    /// Starts a trial, and may run `init` on it. Meanwhile a member may be replaced, or the leader may restart.
     pub(super) fn inject_trial_restore(&mut self, one: usize) {
         let (homes, keeps_address) = (self.member_machines(), self.rngs.fault.below(4) > 0);
         let Some(backup) = self.backup_of(one) else { return };
-        self.start_trial_restore(one, &backup, keeps_address);
+        let trial = if self.rngs.fault.below(3) == 0 {
+            let lists_others = self.rngs.fault.below(2) == 0;
+            let shelved = self.start_trial_in_place_of(one, &backup, lists_others);
+            self.schedule_remount(one, shelved);
+            Some(one)
+        } else {
+            let is_founded = self.rngs.fault.below(4) > 0;
+            self.start_trial_restore(one, &backup, keeps_address, is_founded)
+        };
+        if let Some(trial) = trial
+            && self.rngs.fault.below(2) == 0
+        {
+            self.run_init_for_a_while(vec![trial]);
+        }
+
         let (other, leader) =
             (self.rngs.fault.pick(&homes), homes.iter().copied().find(|at| self.is_leader(*at)));
         match (self.rngs.fault.below(3), leader) {
@@ -224,6 +298,61 @@ impl World {
             }
             _ => {}
         }
+    }
+
+    /// Checks the addresses of `plan` as `init` does, and lets the plan's requests set out if they pass.
+    pub(super) fn carry_out_restore_plan(
+        &mut self,
+        places: &[usize],
+        plan: RestorePlan,
+    ) -> Result<(), InitError> {
+        let reported = self.reported_addresses(places);
+        let found = self.nodes_found_at(plan.addresses_to_dial(&reported));
+        let checked = plan.check_addresses(&reported, &found);
+        if checked
+            .inspect_err(|_| self.trace.sometimes("init refused to found a restored cluster"))?
+            .is_some()
+        {
+            return Ok(());
+        }
+
+        let founder = places.iter().find(|at| self.nodes[**at].config.id == plan.founder);
+        self.check_choice_of_founder(places, *founder.expect("it is listed"));
+        for (member, request) in plan.requests {
+            let at = node_index_of(member.address.socket().expect("no names are simulated"));
+            let init = OperatorInit { machines: places.to_vec(), inspected_at: self.now };
+            let late = self.draw_init_delay(Duration::from_secs(3));
+            self.schedule_command(late, OperatorCommand::RestoredRequest(at, init, request));
+        }
+        Ok(())
+    }
+
+    /// Sends a request of `init` to a machine that held a restored copy.
+    pub(super) fn send_restored_request(
+        &mut self,
+        at: usize,
+        init: OperatorInit,
+        request: RestoredCopyRequest,
+    ) {
+        let holds_copy = self.holds_restored_copy(at);
+        let volume = &mut self.nodes[at].volume;
+        let command = match request {
+            RestoredCopyRequest::Found(_) => {
+                volume.was_asked_to_init |= holds_copy;
+                OperatorCommand::Requested(at, init)
+            }
+            RestoredCopyRequest::SetAside { .. } => {
+                volume.was_asked_to_set_aside |= holds_copy;
+                OperatorCommand::AskedToSetAside
+            }
+        };
+        self.submit_admin_request(AdminRequester::Operator(command), at, RequestBody::InitRestored(request));
+    }
+
+    /// Returns the machines of a restore on every machine, if `init` must be able to found a cluster on them.
+    pub(super) fn machines_of_sound_joint_restore(&self) -> Option<Vec<usize>> {
+        let restore = self.ledger.joint_restore.as_ref().filter(|restore| restore.must_serve)?;
+        Some(restore.machines.clone())
     }
 
     /// Replaces the machine's volume by an empty one, and restarts it with `--join`.
@@ -237,45 +366,54 @@ impl World {
 
 /// The invariants.
 impl World {
-    /// Records that the node at `node_index` has read the handshake of the node at `other`.
-    pub(super) fn record_handshake(&mut self, node_index: usize, other: usize, has_dialled: bool) {
-        let (ours, now) = (self.cluster_of(node_index), self.now);
-        let theirs = self.cluster_of(other).filter(|theirs| Some(*theirs) != ours);
-        let origin_of = |at: usize| {
-            let raft = self.nodes[at].process.as_ref()?.replica.raft();
-            raft.is_bootstrapped().then(|| raft.configuration().origin)
-        };
-        let is_unnamed_cluster = self.cluster_of(other).is_none()
-            && origin_of(other).is_some_and(|origin| Some(origin) != origin_of(node_index));
-        let is_sibling = ours.zip(theirs).is_some_and(|(ours, theirs)| self.are_siblings(ours, theirs));
-        let is_unlisted = has_dialled && !self.machines_listed_by(node_index).contains(&other);
-        if is_sibling && is_unlisted && self.is_restored_sole_voter(node_index) {
-            self.trace.sometimes("a restored sole voter dialled a sibling at a learner's address");
-        }
-        let Some(met) =
-            self.nodes[node_index].process.as_mut().map(|process| &mut process.fencing.handshakes)
-        else {
+    /// Whether the node runs, and says that it waits for `init` with a restored copy.
+    pub fn holds_restored_copy(&self, node_index: usize) -> bool {
+        let process = self.nodes[node_index].process.as_ref();
+        process.is_some_and(|process| process.replica.membership().holds_restored_copy())
+    }
+
+    /// Checks, after a start or a step, that a node on a restored volume has a reason if it does not wait for `init`.
+    pub(super) fn check_restored_node_waits(&mut self, node_index: usize) {
+        let volume = &self.nodes[node_index].volume;
+        if !volume.is_restored || volume.was_asked_to_init || volume.has_started_alone {
             return;
-        };
-        met.machines.insert(other);
-        met.has_dialled_unnamed_cluster |= has_dialled && is_unnamed_cluster;
-        match theirs {
-            Some(theirs) if has_dialled => {
-                let (since, last) = met.dialled.entry(theirs).or_insert((now, now));
-                (*since, *last) = (if now > *last + REDIAL_INTERVAL_MAX { now } else { *since }, now);
-            }
-            theirs => met.callers.extend(theirs),
+        }
+        if self.holds_restored_copy(node_index) {
+            return;
+        }
+
+        let takes_members_place = volume
+            .backup
+            .as_ref()
+            .is_some_and(|backup| backup.members.len() > 1 && backup.members.contains(&Some(node_index)));
+        assert!(
+            self.machines_listed_by(node_index).is_empty() && !takes_members_place,
+            "node {} was restored, and goes on without init",
+            self.nodes[node_index].id()
+        );
+        self.nodes[node_index].volume.has_started_alone = true;
+    }
+
+    /// Checks the decision of an `init` that lists `places` to found the cluster on the copy at `founder`.
+    fn check_choice_of_founder(&self, places: &[usize], founder: usize) {
+        let Some(chosen) = &self.nodes[founder].volume.backup else { return };
+        for at in chosen.members.iter().flatten() {
+            let is_member = self.nodes[*at].volume.has_log && !self.holds_restored_copy(*at);
+            assert!(
+                !(is_member && self.is_responsive(*at)),
+                "init founds a restored cluster, while machine {at} of its backup runs a member"
+            );
+        }
+        for at in places {
+            let end = self.nodes[*at].volume.backup.as_ref().map(|backup| backup.end);
+            assert!(end <= Some(chosen.end), "init prefers an older backup to that of machine {at}");
         }
     }
 
-    /// A machine on the node's command line whose handshake its process has not read, if any.
-    fn silent_listed_machine(&self, node_index: usize) -> Option<usize> {
-        let met = &self.nodes[node_index].process.as_ref()?.fencing.handshakes.machines;
-        self.machines_listed_by(node_index).into_iter().find(|other| !met.contains(other))
-    }
-
-    /// Checks that a node that answers a client belongs to the only cluster that has served since a joint restore.
+    /// Checks that a node that answers a client does not wait for `init`, and belongs to the only cluster that has served
+    /// since a joint restore.
     pub(super) fn check_one_restored_cluster_serves(&mut self, node_index: usize) {
+        assert!(!self.holds_restored_copy(node_index), "a restored node answers a client before init");
         let Some(id) = self.cluster_of(node_index) else { return };
         let Some(restore) = &mut self.ledger.joint_restore else { return };
         if restore.machines.contains(&node_index) {
@@ -306,116 +444,18 @@ impl World {
         )
     }
 
-    fn are_siblings(&self, one: ClusterUuid, other: ClusterUuid) -> bool {
-        let parent = |id| self.ledger.clusters.get(&id).filter(|it| it.is_restored).map(|it| it.parent);
-        one != other && parent(one).is_some() && parent(one) == parent(other)
-    }
-
-    /// Whether the node is a restored sole voter that has dialled a sibling, and was dialled by it.
-    pub(super) fn has_met_sibling(&self, node_index: usize) -> bool {
-        let (Some(process), Some(id)) = (&self.nodes[node_index].process, self.cluster_of(node_index)) else {
-            return false;
-        };
-        let HandshakeHistory { dialled, callers, .. } = &process.fencing.handshakes;
-        self.is_restored_sole_voter(node_index)
-            && dialled.keys().any(|other| callers.contains(other) && self.are_siblings(id, *other))
-    }
-
-    /// Whether the node is a restored sole voter with another cluster than its parent at a listed address. Such a node may wait for
-    /// ever.
-    pub(super) fn lists_restored_cluster(&self, node_index: usize) -> bool {
-        let is_restored = |other: usize| {
-            let configuration = self.nodes[other].configuration.as_ref();
-            let parent =
-                self.nodes[node_index].configuration.as_ref().and_then(|it| it.restored_from_cluster_id());
-            let is_unrelated = self.cluster_of(other).is_some_and(|id| Some(id) != parent);
-            self.cluster_of(other) != self.cluster_of(node_index)
-                && (is_unrelated || configuration.is_some_and(|it| it.era > 0))
-        };
-        self.is_restored_sole_voter(node_index)
-            && self.machines_listed_by(node_index).into_iter().any(is_restored)
-    }
-
-    /// Checks that a restored sole voter that acknowledges a write has waited for its listed addresses, and has no serving
-    /// sibling.
-    pub(super) fn check_restored_node_may_acknowledge(&self, node_index: usize, id: ClusterUuid) {
-        let now = self.now;
-        let node = &self.nodes[node_index];
-        let Some(process) = node.process.as_ref().filter(|_| self.is_restored_sole_voter(node_index)) else {
-            return;
-        };
-        let silent = self.silent_listed_machine(node_index);
-        let may_have_writes = node.volume.has_heard_all_listed || !node.volume.is_restored;
-        let has_waited = node.monotonic_time(now) - node.clock_offset + 2 * crate::replica_thread::TICK
-            >= self.setup.timing.election_max * 2;
-        assert!(
-            silent.is_none() || has_waited && may_have_writes,
-            "node {} was restored, and acknowledges a write before machine {silent:?} has answered",
-            node.id()
-        );
-        let has_dialled = |met: &HandshakeHistory, id| {
-            met.dialled.get(&id).is_some_and(|(since, last)| {
-                now > *since + SIBLING_RESOLUTION_TIMEOUT && now < *last + REDIAL_INTERVAL_MAX
-            })
-        };
-        for other in
-            (0..self.nodes.len()).filter(|other| self.is_leader(*other) && self.is_responsive(*other))
-        {
-            let other = &self.nodes[other];
-            let sibling = other.volume.cluster.filter(|other| self.are_siblings(id, *other));
-            let Some((sibling, theirs)) = sibling.zip(other.process.as_ref()) else { continue };
-            let serves = theirs.replica.membership().why_not_serving(theirs.replica.raft()).is_none();
-            assert!(
-                !(serves
-                    && has_dialled(&process.fencing.handshakes, sibling)
-                    && has_dialled(&theirs.fencing.handshakes, id)),
-                "two restored siblings both serve: nodes {} and {}",
-                node.id(),
-                other.id()
-            );
-        }
-    }
-
-    /// Checks that an empty node does not connect to a trial at `other` whose address it does not list.
+    /// Checks that an empty node does not connect to a trial at `other` whose address it does not list. A trial that waits
+    /// for `init` counts as an empty node.
     pub(super) fn check_trial_is_not_joined(&self, node_index: usize, other: usize) {
         let is_unasked = self.nodes[other].volume.is_trial
             && self.is_restored_sole_voter(other)
+            && !self.holds_restored_copy(other)
             && !self.machines_listed_by(node_index).contains(&other);
         assert!(
             !is_unasked || self.nodes[node_index].volume.has_log,
             "node {} is empty, and takes a trial that it does not list for node {}",
             self.nodes[node_index].id(),
             self.nodes[other].id()
-        );
-    }
-
-    /// Records whether a restored node has heard from all listed machines, and how far its log is without writes.
-    pub(super) fn record_unwritten_log(&mut self, node_index: usize) {
-        let volume = &self.nodes[node_index].volume;
-        if volume.is_restored && !volume.has_heard_all_listed {
-            self.nodes[node_index].volume.has_heard_all_listed =
-                self.silent_listed_machine(node_index).is_none();
-        }
-
-        let node = &mut self.nodes[node_index];
-        let Some(replica) = node.process.as_ref().map(|process| &process.replica) else { return };
-        let lineage = replica.membership().admission().restore_lineage();
-        if lineage.is_some_and(|lineage| lineage.no_writes_through.is_some()) {
-            node.volume.unwritten_through = Some(replica.map().applied_index());
-        }
-    }
-
-    /// Checks that a node that starts with a log in which it had found no write still knows that.
-    pub fn check_unwritten_log_is_known(&self, node_index: usize) {
-        let node = &self.nodes[node_index];
-        let Some(replica) = node.process.as_ref().map(|process| &process.replica) else { return };
-        let Some(lineage) = replica.membership().admission().restore_lineage() else { return };
-        let is_unwritten = node.volume.unwritten_through >= Some(replica.raft().last_index())
-            && lineage.has_restored_configuration(replica.raft().configuration());
-        assert!(
-            !is_unwritten || lineage.no_writes_through.is_some(),
-            "node {} was restored and has no write, but ranks as written after its restart",
-            node.id()
         );
     }
 
@@ -426,16 +466,10 @@ impl World {
         if !(node.volume.is_restored && is_empty) {
             return;
         }
-        let Volume {
-            cluster, parent, mounted_at: mounted, has_yielded_to_sibling: has_given_way, disk, ..
-        } = node.volume;
+        let Volume { cluster, parent, mounted_at: mounted, was_asked_to_set_aside, disk, .. } = node.volume;
         let has_writes = cluster.is_some_and(|id| !self.ledger.clusters[&id].acknowledged.is_empty());
         let has_copy = disk.is_some_and(|disk| self.ledger.copied_disks.contains(&disk));
-        assert!(
-            has_given_way,
-            "node {} sets its copy aside, and has met no sibling that lists it",
-            node.id()
-        );
+        assert!(was_asked_to_set_aside, "node {} sets its copy aside without init", node.id());
         assert!(!has_writes || has_copy, "node {} sets acknowledged writes aside", node.id());
         let node = &mut self.nodes[node_index];
         node.volume = Volume {
@@ -447,6 +481,6 @@ impl World {
         };
         (node.shadow, node.configuration, node.directory_faults.first_valid_process) =
             (ShadowLog::default(), None, node.process_number);
-        self.trace.sometimes("a restored copy was quarantined for a sibling");
+        self.trace.sometimes("a restored copy was set aside for init");
     }
 }

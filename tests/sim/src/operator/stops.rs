@@ -11,7 +11,6 @@ use raftmap::storage::types::{Index, NodeId, Term};
 use raftmap::storage::{disk_of, quarantine_log};
 
 use super::Volume;
-use super::restores::HandshakeHistory;
 use crate::lifecycle::Crash;
 use crate::setup::node_address;
 use crate::shadow::{EntryFingerprint, ShadowLog};
@@ -41,7 +40,8 @@ pub struct FencingState {
     /// Whether the process has connected, since its last replica step, to a member whose configuration names disk ids.
     has_met_existing_log: bool,
     refused_by: Option<RefusedCopy>,
-    pub(super) handshakes: HandshakeHistory,
+    /// Whether the process has dialled a node with the log of another cluster.
+    has_dialled_another_cluster: bool,
 }
 
 /// A voter has refused a copy, because it is connected to the original.
@@ -62,8 +62,14 @@ impl World {
         if !self.has_operator() {
             return;
         }
+        // A restored copy counts as an empty node, which is no reason to stop.
+        if self.holds_restored_copy(other) {
+            return;
+        }
         let has_dialled = contact.dialled_address.is_some();
-        self.record_handshake(node_index, other, has_dialled);
+        if has_dialled {
+            self.record_dialled_cluster(node_index, other);
+        }
         let (node, peer) = (&self.nodes[node_index], &self.nodes[other]);
         let (Some(process), Some(theirs)) = (&node.process, &peer.process) else { return };
         let (raft, their_raft) = (process.replica.raft(), theirs.replica.raft());
@@ -152,6 +158,22 @@ impl World {
         }
     }
 
+    /// Records whether the node at `other`, which this node has dialled, is of another cluster. That cluster's id may not be
+    /// committed yet.
+    fn record_dialled_cluster(&mut self, node_index: usize, other: usize) {
+        let origin_of = |at: usize| {
+            let raft = self.nodes[at].process.as_ref()?.replica.raft();
+            raft.is_bootstrapped().then(|| raft.configuration().origin)
+        };
+        let is_other = match self.cluster_of(other) {
+            Some(theirs) => Some(theirs) != self.cluster_of(node_index),
+            None => origin_of(other).is_some_and(|origin| Some(origin) != origin_of(node_index)),
+        };
+        if let Some(process) = &mut self.nodes[node_index].process {
+            process.fencing.has_dialled_another_cluster |= is_other;
+        }
+    }
+
     /// Checks and records a connection that the node at `node_index` is about to make with the one at `other`.
     pub fn check_new_peer_connection(&mut self, node_index: usize, other: usize) {
         if !self.has_operator() {
@@ -171,6 +193,7 @@ impl World {
             .process
             .as_ref()
             .is_some_and(|process| process.replica.raft().newest_irrevocable_configuration().has_disk_ids());
+        let names_directories = names_directories && !self.holds_restored_copy(other);
         let id = peer.id();
         let refusing = node
             .process
@@ -235,7 +258,7 @@ impl World {
         let node = &self.nodes[node_index];
         let Some(process) = &node.process else { return };
         let (id, state) = (node.id(), process.replica.raft().soft_state());
-        let (has_leader, gives_way) = (state.leader.is_some(), why.contains("sets its copy aside"));
+        let (has_leader, gives_way) = (state.leader.is_some(), why.contains("moves its copy to"));
         let is_justified = if why.contains("This node is fenced") {
             let lacks_commit = why.contains("is committed, and node");
             let is_excused = self.cluster_may_diverge(self.cluster_of(node_index))
@@ -250,17 +273,15 @@ impl World {
                 why.contains("is the only voter") && (node.volume.is_copy || self.is_stale(node_index));
             process.fencing.may_be_fenced
                 || is_rolled_back
-                || why.contains("was restored too") && self.has_met_sibling(node_index)
                 || process.fencing.met_successor_in.is_some_and(|term| !has_leader || term < state.term)
                 || lacks_commit && is_excused
         } else if why.contains("a stale copy, or has lost synced data") {
             self.trace.sometimes("a node was told that its data directory is stale");
             node.disk_id.is_some_and(|disk| self.ledger.copied_disks.contains(&disk))
         } else if gives_way {
-            self.has_met_sibling(node_index)
+            node.volume.was_asked_to_set_aside
         } else if why.contains("belongs to another cluster") {
-            !has_leader && process.fencing.handshakes.has_dialled_another_cluster()
-                || node.volume.cluster.is_none()
+            !has_leader && process.fencing.has_dialled_another_cluster || node.volume.cluster.is_none()
         } else {
             process.is_dismissed
                 || node.allowance.allows_stop_reason(why)
@@ -273,9 +294,6 @@ impl World {
             node_address(node_index)
         ));
         let is_dismissed = process.is_dismissed;
-        // A write of the decision that fails after its rename stops the node too, and takes effect at the next start.
-        let may_have_yielded = why.contains("LINEAGE") && self.has_met_sibling(node_index);
-        self.nodes[node_index].volume.has_yielded_to_sibling |= gives_way || may_have_yielded;
         self.disconnect_all_peers(node_index);
         self.crash(node_index, Crash::Kill);
         if self.table_damage_explains_stop(node_index, why) {

@@ -1,0 +1,192 @@
+//! A *restored copy*: a data directory that `restore` has written, and on which `init` has not founded a cluster yet.
+//!
+//! A restore writes the log of a new cluster with one voter, which could elect itself at once. But the same backup may
+//! have been restored on other machines too, or merely as a test beside a cluster that still works. The node cannot know,
+//! so it leaves the decision to `init` (`admin::init_restored`), and does nothing until then:
+//!
+//! - Raft gets neither ticks nor messages, so the log stays as the restore left it, and no client is served.
+//! - Handshakes and welcomes describe an empty node. So no client changes over to it, and no old member is fenced.
+//! - It admits only peers without a log, as `init` needs them to confirm its address.
+//!
+//! `init` then sends one of two requests, and a node accepts only one:
+//!
+//! | request    | the node syncs                                | and then                                          |
+//! |------------|-----------------------------------------------|---------------------------------------------------|
+//! | `Found`    | the initial members, and then its own record  | adds them, like a node that has just bootstrapped |
+//! | `SetAside` | [`RestoreStage::SetAside`] to its own record  | stops; its next start joins as an empty node      |
+//!
+//! `server::start::restored` decides at each start whether the node waits.
+
+use raftmap_storage::types::{DiskId, Index};
+use serde::{Deserialize, Serialize};
+
+use super::files::{STATE_FILE_BYTES_MAX, StateFileWrite, append_hash, strip_magic_and_hash};
+use super::{HandshakeRefusalCause, Membership};
+use crate::codec;
+use crate::raft::Raft;
+use crate::raft::membership::configuration::ClusterUuid;
+use crate::replica::effects::MembershipEffects;
+use crate::replica::stop::StopReason;
+use crate::wire::cluster::{ClusterInitRequest, RestoredCopy, RestoredCopyRequest};
+
+/// The first bytes of `RAFTMAP-RESTORED`: its magic and its format version.
+const RESTORED_FILE_MAGIC: &[u8] = b"RAFTREST\x01\0\0\0";
+
+/// The content of `RAFTMAP-RESTORED`, which a restore leaves in the directory that it has written.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreRecord {
+    /// What the directory was restored from.
+    pub copy: RestoredCopy,
+    /// Whether the sources' cluster is known to have had only one member.
+    pub was_alone: bool,
+    /// The index at which the copy's log ends. The node has served if its log goes further.
+    pub last_index: Index,
+    /// What has been decided about the directory.
+    pub stage: RestoreStage,
+}
+
+/// What a node does with a restored directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestoreStage {
+    /// The node serves: `init` has founded its cluster, or the directory is a private map whose sources had one member.
+    Serve,
+    /// The node waits for `init`, unless it is alone and takes nobody's place.
+    AwaitInit,
+    /// `init` has chosen another copy, so the node sets its files aside.
+    SetAside {
+        /// The cluster that is known to begin with the same data, if any. Once it has added the node, the files can go.
+        duplicate_of: Option<ClusterUuid>,
+    },
+}
+
+impl RestoreRecord {
+    /// Encodes the file for the data directory whose id is `disk`.
+    pub fn encode(&self, disk: DiskId) -> Vec<u8> {
+        // A list of addresses is far below the size limit.
+        let body = codec::encode(self, STATE_FILE_BYTES_MAX).unwrap_or_default();
+        append_hash([RESTORED_FILE_MAGIC, &disk.0, &body].concat())
+    }
+
+    /// Decodes the file into the id of the data directory that it was written for, and its content. Returns `None` if
+    /// the file is corrupt.
+    pub fn decode(bytes: &[u8]) -> Option<(DiskId, Self)> {
+        let (disk, body) = strip_magic_and_hash(bytes, RESTORED_FILE_MAGIC)?.split_first_chunk()?;
+        Some((DiskId(*disk), codec::decode(body, STATE_FILE_BYTES_MAX).ok()?))
+    }
+}
+
+impl Membership {
+    /// Returns whether this node holds a restored copy, and waits for `init`.
+    pub fn holds_restored_copy(&self) -> bool {
+        self.restored.is_some()
+    }
+
+    /// Tells the operator what to do about a node that holds a restored copy. Returns `None` for any other node.
+    pub(super) fn describe_restored_copy(&self) -> Option<String> {
+        self.restored.as_ref()?;
+        Some(format!(
+            "node {} was restored, and serves nothing yet: stop the old cluster, start all new members, and run \
+             `admin::init` once; to only look at the data, restore it as a private map",
+            self.node_id()
+        ))
+    }
+
+    /// Carries out what `init` has decided about this node's restored copy. The decision is durable when this returns.
+    ///
+    /// # Errors
+    /// Returns the reason why nothing was done.
+    pub fn handle_restored_copy_request(
+        &mut self,
+        request: RestoredCopyRequest,
+        raft: &mut Raft,
+        effects: &mut impl MembershipEffects,
+    ) -> Result<(), String> {
+        let Some(record) = self.restored.clone().filter(|_| self.fault.is_none()) else {
+            return Err(format!("node {} holds no restored copy that waits for init", self.node_id()));
+        };
+
+        match request {
+            RestoredCopyRequest::Found(init) => self.found_on_restored_copy(init, record, raft, effects),
+            RestoredCopyRequest::SetAside { disk, duplicate_of } => {
+                let record = RestoreRecord { stage: RestoreStage::SetAside { duplicate_of }, ..record };
+                self.set_restored_copy_aside(disk, record, effects)
+            }
+        }
+    }
+
+    /// Lets this node lead the restored cluster, and add the initial members of `init`.
+    fn found_on_restored_copy(
+        &mut self,
+        init: ClusterInitRequest,
+        record: RestoreRecord,
+        raft: &mut Raft,
+        effects: &mut impl MembershipEffects,
+    ) -> Result<(), String> {
+        let own = self.admission.incarnation();
+        if !init.members.iter().any(|member| member.incarnation == own) {
+            return Err(format!("node {} on disk {} is not among the members", own.id, own.disk));
+        }
+
+        // Raft would never add such a member, and the cluster would wait for it for ever.
+        let mut ids = init.members.iter().map(|member| member.incarnation.id);
+        if let Some(id) = ids.find(|id| raft.configuration().closed.contains(id)) {
+            return Err(format!(
+                "node {id} was removed from the old cluster: leave it out, and use `Clerk::allow_member` afterwards"
+            ));
+        }
+
+        // The old cluster's members dial this node if it has taken the address of one. `init` may not reach them.
+        for (id, peer) in self.admission.peers.iter() {
+            let causes = [HandshakeRefusalCause::OtherCluster, HandshakeRefusalCause::Uninvited];
+            if causes.into_iter().any(|cause| peer.is_refused_for(cause)) {
+                return Err(format!(
+                    "node {} has met node {id} of another cluster within the last 20 s: stop that node",
+                    own.id
+                ));
+            }
+        }
+
+        // After a crash, the first file alone shows that the cluster is founded.
+        self.store_init_request(init, effects)?;
+        let record = RestoreRecord { stage: RestoreStage::Serve, ..record };
+        let stored = self.store_for_init(StateFileWrite::Restored(record), effects);
+
+        tracing::info!("founding the restored cluster for `admin::init`");
+        self.restored = None;
+        self.refresh_from_raft(raft, effects);
+
+        // Raft has not been told of the connections so far.
+        for contact in self.admission.peers.connected().cloned().collect::<Vec<_>>() {
+            self.on_connected(contact, raft, effects);
+        }
+        stored
+    }
+
+    /// Stores `record`, which says to set the files of the data directory `disk` aside, and stops this node.
+    fn set_restored_copy_aside(
+        &mut self,
+        disk: DiskId,
+        record: RestoreRecord,
+        effects: &mut impl MembershipEffects,
+    ) -> Result<(), String> {
+        let own = self.admission.incarnation();
+        if disk != own.disk {
+            return Err(format!("node {} does not run on disk {disk}", own.id));
+        }
+        if self.quarantine.is_some() {
+            return Err(format!(
+                "node {} cannot set its copy aside, which would replace the files in {}/damaged: move that folder \
+                 elsewhere, and restart the node",
+                own.id, self.dir
+            ));
+        }
+
+        self.store_for_init(StateFileWrite::Restored(record), effects)?;
+        self.fault = Some(StopReason::GaveWay(format!(
+            "init founds the restored cluster on another node: at its next start, node {} moves its copy to \
+             {}/damaged, and joins that cluster",
+            own.id, self.dir
+        )));
+        Ok(())
+    }
+}
