@@ -26,8 +26,8 @@ use raftmap_storage::types::{DiskId, Index, Term};
 
 use super::small_files;
 use crate::kv::LogTime;
+use crate::replica::membership::clock_file::{decode_anchor, decode_clock_file, encode_clock_file};
 use crate::replica::membership::files::strip_magic_and_hash;
-use crate::replica::wall_clock::file::{decode_anchor, decode_clock_file, encode_clock_file};
 use crate::replica::wall_clock::{
     BASELINE_TRUSTED_AFTER_MS, ClockBaseline, ClockBaselines, WallClockAnchor, is_plausible, offset_between,
 };
@@ -173,10 +173,10 @@ mod tests {
     use raftmap_storage::model::ModelFs;
 
     use super::*;
+    use crate::replica::membership::clock_file::encode_anchor;
+    use crate::replica::membership::clock_file::tests::{WALL_MS, golden_record, sample_anchor};
     use crate::replica::membership::files::append_hash;
     use crate::replica::membership::files::tests::{SAMPLE_DISK_ID, check_golden_file};
-    use crate::replica::wall_clock::file::encode_anchor;
-    use crate::replica::wall_clock::file::tests::{WALL_MS, golden_record, sample_anchor};
 
     /// The short record of [`sample_anchor`].
     const SHORT: ShortRecord = ShortRecord { term: Term(3), log_time: LogTime(9), wall_ms: WALL_MS };

@@ -34,14 +34,13 @@
 //!
 //! - [`baselines`] remembers the offsets at which the clock was seen, and the gaps that are still to be counted.
 //! - [`verdict`] decides what a reading of the clock means.
-//! - [`anchor`] ties log time to the uptime and the baselines, and is stored on disk as [`file`] says.
+//! - [`anchor`] ties log time to the uptime and the baselines, and is stored on disk.
 //! - [`mapping`] drives the anchor while the map is open, and [`store_schedule`] says when to store it.
 //! - [`backup_mark`] dates a backup.
 
 mod anchor;
 mod backup_mark;
 mod baselines;
-pub(crate) mod file;
 mod mapping;
 mod store_schedule;
 mod verdict;

@@ -64,11 +64,13 @@ fn middle_table(dir: &Path) -> PathBuf {
     dir.join(TableName { after: ENDS[0], through: ENDS[1] }.to_string())
 }
 
-/// Changes a value, which nothing reads before the pairs are.
+/// The first data block follows the magic.
+const FIRST_BLOCK_OFFSET: usize = 8;
+
+/// Changes a data block, which nothing reads before the pairs are.
 fn flip(table: &Path) {
     let mut bytes = fs::read(table).unwrap();
-    let at = bytes.windows(60).position(|value| value == [115; 60]).unwrap();
-    bytes[at] ^= 1;
+    bytes[FIRST_BLOCK_OFFSET] ^= 1;
     fs::write(table, bytes).unwrap();
 }
 

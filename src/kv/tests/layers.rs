@@ -313,8 +313,16 @@ fn a_snapshot_with_its_pairs_in_tables_matches_its_golden_bytes_and_never_loads_
     let content: Vec<u8> =
         layered.map.snapshot_image().into_chunks_without_pairs().flat_map(Result::unwrap).collect();
     let head = &with_pairs[1..78];
-    assert_eq!(content, [&[130], head, &[5, 8, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0]].concat());
-    assert_eq!(restore_in_chunks(&content, 7).unwrap_err(), SnapshotDecodeError::NeedsTables);
+    assert_eq!(content, [&[194], head, &[5, 16, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0], &[0; 8]].concat());
+
+    let before_ttls_in_tables = [&[130], head, &[5, 8, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0]].concat();
+    for content in [content, before_ttls_in_tables] {
+        assert_eq!(restore_in_chunks(&content, 7).unwrap_err(), SnapshotDecodeError::NeedsTables);
+        let mut decoder = SnapshotDecoder::without_keeping_ttls();
+        decoder.feed(&content).unwrap();
+        let map = decoder.finish_on_tables(layered.map.tables().to_vec()).unwrap();
+        assert!(snapshot_bytes(&map.snapshot_image()) == with_pairs);
+    }
 }
 
 #[test]
@@ -488,5 +496,5 @@ fn an_internal_contender_and_the_tables_record_that_counts_it_match_their_golden
     layered.restart();
     let content: Vec<u8> =
         layered.map.snapshot_image().into_chunks_without_pairs().flat_map(Result::unwrap).collect();
-    assert_eq!(content[78..99], *b"\x05\x10\0\0\0\x15\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0");
+    assert_eq!(content[78..107], *b"\x05\x18\0\0\0\x15\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0");
 }

@@ -34,10 +34,6 @@ scripts! {
         request_without_a_quorum_is_refused_despite_a_long_election_timeout
         transfer_request_makes_the_named_voter_leader
     }
-    static_voters {
-        raise_on_one_member_is_truncated_and_repeated_by_the_next_leader
-        stored_log_is_raised_by_a_quorum_as_soon_as_the_no_op_commits
-    }
     commit {
         commit_index_sent_in_an_append_is_not_repeated_by_a_heartbeat
         entries_of_old_terms_commit_with_an_entry_of_the_current_term

@@ -82,7 +82,10 @@ impl Member {
 
     fn put(&mut self, keys: std::ops::Range<u32>) {
         for key in keys {
-            self.write(Command::Put { key: format!("{key:04}").into(), value: vec![7; 200].into() });
+            // A table cannot pack these values, so its file is as large as its records.
+            let mut random = raftmap_storage::random::SplitMix64(key.into());
+            let value = (0..200).map(|_| random.draw() as u8).collect();
+            self.write(Command::Put { key: format!("{key:04}").into(), value });
         }
     }
 

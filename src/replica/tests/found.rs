@@ -87,10 +87,7 @@ fn leader_of_a_sealed_log() -> TestCluster {
     let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
     let found = [(5, 4), (1, 0), (1, 0)].into_iter().zip(1..);
     let nodes = found.map(|(found, id)| {
-        (
-            replica_with_log(found, id, &membership, Limits::default(), Some(1 << 30)),
-            RecordingEffects::default(),
-        )
+        with_effects(replica_with_log(found, id, &membership, Limits::default(), Some(1 << 30)))
     });
     let mut cluster = TestCluster { partitioned: vec![2], ..TestCluster::unstarted(nodes.collect()) };
     while cluster.nodes[0].0.soft_state().role != RoleKind::Leader {

@@ -84,10 +84,8 @@ fn a_voter_that_reconnects_with_a_wiped_log_does_not_count_towards_fault_toleran
         let incarnation = member_at(follower);
         if is_emptied {
             let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
-            cluster.nodes[follower] = (
-                replica(incarnation.id.0, &membership, Limits::default(), None),
-                RecordingEffects::default(),
-            );
+            cluster.nodes[follower] =
+                with_effects(replica(incarnation.id.0, &membership, Limits::default(), None));
             cluster.run_ticks(5); // its term is durable now
             cluster.stalled_disks = vec![follower];
         }

@@ -19,8 +19,8 @@ use raftmap_storage::types::{Index, Term};
 
 use super::state_files::StateFiles;
 use crate::replica::machine::{BootId, ClockReading, WallClockAnchor, WallClockMapping};
+use crate::replica::membership::clock_file::{CLOCK_FILE_BYTES, decode_clock_file, encode_clock_file};
 use crate::replica::membership::files::StateFileError;
-use crate::replica::wall_clock::file::{CLOCK_FILE_BYTES, decode_clock_file, encode_clock_file};
 
 impl<F: Fs> StateFiles<F> {
     /// Returns the mapping from the machine's clocks to log time for the private map that will lead in `term`. `last` is

@@ -35,6 +35,7 @@ use raftmap_storage::{DirGuard, boots, disk_of};
 use crate::kv::ChangedKeys;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::raft::{Incarnation, Leaderships, Witnessed};
+use crate::replica::membership::clock_file::encode_clock_file;
 use crate::replica::membership::files::{
     self, COMMIT_MARK_BYTES, ClusterRecord, PeerStartRecords, STATE_FILE_BYTES_MAX, StateFileError,
     StateFileWrite,
@@ -42,7 +43,6 @@ use crate::replica::membership::files::{
 use crate::replica::membership::restored::RestoreRecord;
 use crate::replica::stop::chain;
 use crate::replica::tables::damage::ScrubResumeMark;
-use crate::replica::wall_clock::file::encode_clock_file;
 use crate::server::directory_use::read_member_note;
 use crate::server::io::node_state::lock;
 use crate::server::member_note::MemberNote;

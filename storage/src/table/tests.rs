@@ -221,6 +221,7 @@ fn a_table_matches_the_golden_bytes_and_a_later_format_is_unsupported() {
     ];
     let (dir, name) = (directory(64), TableName { after: 0, through: 300 });
     let mut writer = dir.create(name, 3).unwrap();
+    writer.set_format(TableFormat::First);
     for (part, key, value, version) in [
         (TablePart::Pairs, b"a", &b"1"[..], 4),
         (TablePart::Pairs, b"b", &[b'x'; 33], 300),

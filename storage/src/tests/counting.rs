@@ -99,8 +99,7 @@ fn each_batch_costs_one_fdatasync_even_at_a_segment_rotation() {
         assert_eq!(count(&fs.counts.syncs), 1, "batch {batch}");
         // The batch, and after its sync the witness: SYNCED, or OPEN in the next segment.
         assert_eq!(count(&fs.counts.writes), 2, "batch {batch}");
-        // NODE is rewritten once, for the first kept entry.
-        assert_eq!(count(&fs.counts.dir_syncs), u64::from(batch == 8), "batch {batch}");
+        assert_eq!(count(&fs.counts.dir_syncs), 0, "batch {batch}");
         log.run_all_maintenance_jobs();
         // A named file is never written or synced by a maintenance job; the directory is.
         assert_eq!((count(&fs.counts.writes), count(&fs.counts.syncs)), (0, 0));

@@ -448,69 +448,6 @@ fn a_stale_spare_unlinked_for_space_no_longer_counts_as_disk_usage() {
     assert_eq!(gone, options().segment_bytes);
 }
 
-/// A release that reads only format 1 must not open a log with entries that it does not know.
-#[test]
-fn the_directory_format_is_upgraded_before_the_first_configuration_entry_is_written() {
-    let version = |fs: &ModelFs| fs.peek(&Path::new(DIR).join("NODE")).unwrap()[8];
-    let fs = ModelFs::new(1);
-    let mut log = open_model(&fs).unwrap();
-    log.hard_state(1, None);
-    log.entries(6, 1, 60);
-    log.sync_all();
-    fs.record_states();
-    log.entries(1, 1, 60);
-    log.sync_all();
-    drop(log);
-    let mut versions = [0; 2];
-    for (call, disk_state) in fs.take_recorded_states() {
-        for after in disk_state.power_cut_outcomes(8, call).chain([disk_state.fork_after_process_kill()]) {
-            let before = version(&after);
-            versions[usize::from(before) - 1] += 1;
-            let holds_it = open_model(&after).unwrap().recovered.last.index.0 == 7;
-            assert!(!holds_it || before == 2, "after call {call}");
-        }
-    }
-    assert!(versions[0] > 0 && versions[1] > 0, "{versions:?}");
-    // A copied directory may have an older NODE, and a full disk may have had no room for the upgrade.
-    let full = open_model(&ModelFs::new(1)).map(|log| log.fs.fork_after_process_kill()).unwrap();
-    let mut log = open_model(&full).unwrap();
-    log.hard_state(1, None);
-    log.sync_all();
-    log.run_all_maintenance_jobs();
-    full.set_quota(Some(full.used()));
-    log.entries(7, 1, 60);
-    log.sync_all();
-    drop(log);
-    assert_eq!(version(&full), 1);
-    full.set_quota(None);
-    drop(open_model(&full).unwrap());
-    assert_eq!(version(&full), 2);
-}
-
-/// The first snapshot of a new member comes before any entry.
-#[test]
-fn the_directory_format_is_upgraded_before_a_snapshot_with_a_configuration_is_published() {
-    let version = |fs: &ModelFs| fs.peek(&Path::new(DIR).join("NODE")).unwrap()[8];
-    let fs = ModelFs::new(1);
-    let log = open_model(&fs).unwrap();
-    fs.record_states();
-    let header = snapshot::SnapshotFileHeader {
-        position: Position::new(9, 1),
-        cluster: IDENTITY.cluster,
-        membership: StaticMembership::default(),
-    };
-    let writer =
-        snapshot::SnapshotFileWriter::with_roster(fs.clone(), Path::new(DIR), header, b"roster").unwrap();
-    writer.guarded(log.wal.guard()).publish().unwrap();
-    assert_eq!(version(&fs), 2);
-    for (call, disk_state) in fs.take_recorded_states() {
-        for after in disk_state.power_cut_outcomes(8, call).chain([disk_state.fork_after_process_kill()]) {
-            let named = after.files().iter().any(|path| path.extension().is_some_and(|word| word == "snap"));
-            assert!(!named || version(&after) == 2, "after call {call}");
-        }
-    }
-}
-
 /// Only lack of space is a reason to leave such a file.
 #[test]
 fn an_io_error_at_the_unlink_of_a_leftover_fails_the_open_and_loses_nothing() {
@@ -533,27 +470,5 @@ fn an_io_error_at_the_unlink_of_a_leftover_fails_the_open_and_loses_nothing() {
         assert!(matches!(&error, OpenError::Io { op: "unlink", path, .. } if *path == leftover), "{error}");
         assert_eq!(open_model(&fs).unwrap().all(), entries(1..=3, 1, 20));
         assert!(fs.peek(&leftover).is_none());
-    }
-}
-
-#[test]
-fn an_open_upgrades_the_format_for_a_snapshot_with_a_configuration() {
-    for (roster, version) in [("", 1), ("a roster", 2)] {
-        let (fs, dir) = (ModelFs::new(1), Path::new(DIR));
-        let format_version = || fs.peek(&dir.join("NODE")).unwrap()[8];
-        let mut log = open_model(&fs).unwrap();
-        log.hard_state(1, None);
-        let (position, membership) = (Position::new(3, 1), StaticMembership::default());
-        let header = snapshot::SnapshotFileHeader { position, cluster: CLUSTER, membership };
-        // A writer without a guard leaves NODE as it is, like one whose upgrade found no space.
-        let writer =
-            snapshot::SnapshotFileWriter::with_roster(fs.clone(), dir, header, roster.as_bytes()).unwrap();
-        let snapshot = writer.publish().unwrap();
-        log.push(Batch { snapshot: Some(SnapshotMark { snapshot, reset: true }), ..Batch::default() });
-        log.sync_all();
-        drop(log);
-        assert_eq!(format_version(), 1);
-        assert_eq!(open_model(&fs).unwrap().recovered.snapshot, Some(snapshot));
-        assert_eq!(format_version(), version);
     }
 }

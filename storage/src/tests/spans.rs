@@ -19,10 +19,6 @@ fn append(log: &mut Log<ModelFs>, extra_indexes: u8, term: u64) -> Entry {
     entry
 }
 
-fn format_version(fs: &ModelFs) -> u8 {
-    fs.peek(&Path::new(DIR).join("NODE")).unwrap()[8]
-}
-
 /// Every entry of a recovered log, each checked at all of its indexes.
 fn entries_of(log: &Log<ModelFs>) -> Vec<Entry> {
     let mut found = Vec::new();
@@ -82,44 +78,6 @@ fn spans_survive_rotation_truncation_and_power_cuts_whole() {
     assert_eq!(found.len() as u64, written[39].position.index.0);
     found.dedup();
     assert_eq!(found, written);
-}
-
-#[test]
-fn the_first_span_upgrades_the_directory_format_even_after_a_full_disk() {
-    for is_full in [false, true] {
-        let fs = ModelFs::new(1);
-        let mut log = open_with_spans(&fs);
-        log.hard_state(1, None);
-        append(&mut log, 0, 1);
-        log.sync_all();
-        assert_eq!(format_version(&fs), 1);
-        fs.set_quota(is_full.then(|| fs.used()));
-        append(&mut log, 1, 1);
-        assert_eq!(format_version(&fs), if is_full { 1 } else { 3 }, "before the span is written");
-        log.sync_all();
-        fs.set_quota(None);
-        drop(log);
-        let fs = fs.fork_after_process_kill();
-        assert_eq!(open_with_spans(&fs).recovered.last, Position::new(3, 1));
-        assert_eq!(format_version(&fs), 3);
-    }
-}
-
-#[test]
-fn an_upgrade_of_the_format_that_found_no_space_is_repeated_in_the_next_segment() {
-    let fs = ModelFs::new(1);
-    let mut log = open_with_spans(&fs);
-    log.hard_state(1, None);
-    log.sync_all();
-    fs.set_quota(Some(fs.used()));
-    append(&mut log, 1, 1);
-    assert_eq!(format_version(&fs), 1);
-    fs.set_quota(None);
-    for _ in 0..20 {
-        append(&mut log, 1, 1);
-        log.sync_all();
-    }
-    assert_eq!(format_version(&fs), 3);
 }
 
 #[test]

@@ -69,8 +69,7 @@ fn a_damaged_table_fails_verification_only_if_the_snapshot_needs_it() {
 }
 
 #[test]
-fn a_snapshot_without_its_tables_fails_verification_only_in_a_format_with_tables() {
-    assert!(verified_tables(&directory(&[], Some(NEEDS_TABLES))).unwrap().is_empty());
+fn a_snapshot_without_its_tables_fails_verification() {
     let fs = directory(&[COVER], Some(NEEDS_TABLES));
     fs.delete(&table_path(COVER));
     let error = verified_tables(&fs).unwrap_err();

@@ -156,6 +156,9 @@ impl Configuration {
         if cluster_version > CLUSTER_VERSION {
             return Err(ConfigurationError::ClusterVersion(cluster_version));
         }
+        if cluster_version < 2 {
+            return Err(Malformed("cluster version 1 has only a bootstrap entry"));
+        }
 
         let era = u32::from_le_bytes(input.array()?);
         let origin = input.array()?;

@@ -142,7 +142,7 @@ mod tests {
                 configuration.origin_ignores_v1_id(),
             )
         };
-        assert_eq!(first.cluster_id(), None);
+        assert_eq!(Configuration::from_bootstrap_voters(&first.membership().voters).cluster_id(), None);
         assert_eq!(read(0, id.concat_with_parent_id(None)), (Some(id), None, false));
         assert_eq!(read(1, id.concat_with_parent_id(Some(parent))), (Some(id), Some(parent), false));
         assert_eq!(read(0, id.concat_with_parent_id(Some(parent))), (Some(id), None, true));

@@ -42,6 +42,7 @@ fn a_table_of_the_second_format_matches_the_golden_bytes() {
 #[test]
 fn the_first_format_takes_no_ttl() {
     let mut writer = directory(64).create(range(0, 1), 0).unwrap();
+    writer.set_format(TableFormat::First);
     let added = writer.add(TableRecord { part: TablePart::Expiries, key: b"a", value: &[0; 8], version: 1 });
     assert!(matches!(added, Err(SnapshotError::Unsupported { .. })));
 }

@@ -62,7 +62,7 @@ fn a_node_file_with_a_wrong_magic_is_damage_and_a_later_version_is_not() {
         open_model(&fs).map(|log| log.recovered.last)
     };
     assert!(matches!(change(0, b"RAFTNODF"), Err(OpenError::Damaged(_))));
-    assert!(matches!(change(8, &8u32.to_le_bytes()), Err(OpenError::Version { found: 8, supported: 7, .. })));
+    assert!(matches!(change(8, &9u32.to_le_bytes()), Err(OpenError::Version { found: 9, supported: 8, .. })));
 }
 
 #[test]

@@ -32,11 +32,6 @@ impl Explorer {
         if !self.seen.insert((disk.fingerprint(), history.acked, history.states.len())) {
             return None;
         }
-        // The version in a table's trailer is 1 or 2, and needs a NODE of version 4 or 5.
-        let tables = disk.files().into_iter().filter(|path| path.to_string_lossy().contains("table-"));
-        let needed = tables.filter_map(|path| Some(disk.peek(&path)?.last_chunk::<8>()?[0] + 3)).max();
-        let format = disk.peek(&dir().join("NODE")).map(|node| node[8]);
-        assert!(format >= needed, "call {call}: an earlier release would open these tables");
         let replay = format!("cargo test -p raftmap-storage --test crash tables::crashes::{name}");
         Some(
             start(disk, history)

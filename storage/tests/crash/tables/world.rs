@@ -99,8 +99,8 @@ fn add_changes(
     name: TableName,
     kept: fn(Records) -> Records,
 ) -> Result<(), SnapshotError> {
-    if name.through > UPGRADE_INDEX {
-        writer.set_format(TableFormat::Second);
+    if name.through <= UPGRADE_INDEX {
+        writer.set_format(TableFormat::First);
     }
     add_all(writer, KeySpace::Pairs, &kept(changes(name)))?;
     add_all(writer, KeySpace::Expiries, &kept(expiry_changes(name)))

@@ -11,9 +11,11 @@
 
 use raftmap_storage::types::{DiskId, Index, Term};
 
-use super::{BootId, CLOCK_BASELINES_MAX, ClockBaseline, ClockBaselines, WallClockAnchor};
+use super::files::{append_hash, strip_magic_and_hash};
 use crate::kv::LogTime;
-use crate::replica::membership::files::{append_hash, strip_magic_and_hash};
+use crate::replica::wall_clock::{
+    BootId, CLOCK_BASELINES_MAX, ClockBaseline, ClockBaselines, WallClockAnchor,
+};
 
 /// The magic and format version of a record.
 const RECORD_MAGIC: &[u8] = b"RAFTCLCK\x03\0\0\0";
