@@ -112,6 +112,8 @@ pub(super) struct BackupImageHandle {
     pub(super) header: SnapshotFileHeader,
     /// The encoded Raft configuration at the image's log position.
     pub(super) configuration: Bytes,
+    /// The header's further fields, encoded.
+    pub(super) fields: Bytes,
 }
 
 impl BackupImageHandle {
@@ -181,11 +183,12 @@ impl BackupMemberConnection {
     /// lags or is busy.
     async fn request_image(mut self, at_least: Index, timeout: Duration) -> Result<BackupImageHandle, Error> {
         match request_retrying_while_busy(&mut self, RequestBody::Image { at_least }, timeout).await? {
-            ResponseBody::Image { image, position, cluster, membership, configuration } => {
+            ResponseBody::Image { image, position, cluster, membership, configuration, fields } => {
                 Ok(BackupImageHandle {
                     content: ImageContent::Held { member: self, image },
                     header: SnapshotFileHeader { position, cluster, membership },
                     configuration,
+                    fields,
                 })
             }
             other => Err(unexpected_response(&other)),

@@ -426,14 +426,14 @@ async fn download_to_file(
 /// Downloads the image, part by part, into a temporary file in `dir`. Returns the file's writer, which the caller must
 /// still finish. `received` is called with the number of bytes received so far.
 async fn download_image<F: Fs>(
-    BackupImageHandle { content, header, configuration }: BackupImageHandle,
+    BackupImageHandle { content, header, configuration, fields }: BackupImageHandle,
     fs: F,
     dir: &Path,
     timeout: Duration,
     mut received: impl FnMut(u64),
     progress: &ProgressReporter,
 ) -> Result<SnapshotFileWriter<F>, AttemptError> {
-    let mut writer = SnapshotFileWriter::with_roster(fs, dir, header, &configuration)?;
+    let mut writer = SnapshotFileWriter::with_fields(fs, dir, header, &configuration, &fields)?;
 
     let mut offset = 0;
     let mut unread = Some(content);

@@ -17,9 +17,10 @@ use super::image::cluster_id_in;
 use super::{Backup, BackupError};
 use crate::kv::{Page, Scan, SnapshotDecodeError, SnapshotDecoder, SnapshotWithoutPairs, StateMachine};
 use crate::raft::membership::configuration::Configuration;
-use crate::replica::wall_clock::{take_clock_mark, time_since};
+use crate::replica::wall_clock::time_since;
 use crate::restore::input;
 use crate::restore::progress::{Progress, ProgressReporter, Step};
+use crate::server::io::snapshot::fields::SnapshotFields;
 
 /// Verifies a whole backup, and returns its summary. The backup's pairs need not fit in memory.
 ///
@@ -51,6 +52,7 @@ pub struct VerifiedBackup {
     reader: SnapshotFileReader,
     /// Everything in the backup but the pairs themselves, including the numbers of pairs and of TTLs.
     outline: SnapshotWithoutPairs,
+    fields: SnapshotFields,
 }
 
 impl VerifiedBackup {
@@ -76,6 +78,11 @@ impl VerifiedBackup {
         file: &Path,
         progress: &ProgressReporter,
     ) -> Result<Self, BackupError> {
+        // The pairs can be read without a configuration.
+        let mut configuration = Configuration::decode(reader.roster())
+            .unwrap_or_else(|_| Configuration::from_bootstrap_voters(&[].into()));
+        let fields = SnapshotFields::decode(reader.fields(), &mut configuration, file)?;
+
         // First pass: check every chunk's checksum and decode every record, without keeping the pairs.
         let mut decoder = SnapshotDecoder::without_keeping_ttls();
         let mut report_read = progress.byte_counter(Step::Reading, reader.content_len());
@@ -85,7 +92,7 @@ impl VerifiedBackup {
             decoder.feed(&chunk).map_err(backup_content_error(file))?;
         }
         let outline = decoder.finish_without_pairs().map_err(backup_content_error(file))?;
-        let checked = Self { path: file.into(), reader, outline };
+        let checked = Self { path: file.into(), reader, outline, fields };
 
         // Second pass: check that every TTL belongs to a pair. The TTLs come after the pairs, so the first pass could
         // not match them.
@@ -127,9 +134,7 @@ impl VerifiedBackup {
         now_ms: u64,
         mut visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), E>,
     ) -> Result<Result<(), E>, BackupError> {
-        let configuration = Configuration::decode(self.reader.roster()).ok();
-        let offset_ms = configuration.and_then(|mut configuration| take_clock_mark(&mut configuration));
-        let age = time_since(self.outline.to_map().log_time(), offset_ms, now_ms);
+        let age = time_since(self.outline.to_map().log_time(), self.fields.clock_offset_ms, now_ms);
 
         self.visit_pairs(&ProgressReporter::default(), |pair, ttl| match ttl {
             Some(ttl) if ttl <= age => Ok(()),

@@ -17,6 +17,7 @@
 //! A change of the *replicated* state cannot be a step here, because each member's snapshot ends at another entry. It must be an
 //! entry in the log, such as the one that gives [static voters](crate::raft::membership::static_voters) their disk ids.
 
+pub(crate) mod backup_age;
 pub(crate) mod clock;
 pub(crate) mod lineage;
 mod peers;

@@ -83,6 +83,8 @@ pub enum BackgroundJob {
         image: SnapshotImage,
         /// The cluster's configuration at the image's index.
         configuration: Arc<Configuration>,
+        /// The wall clock minus log time in milliseconds, if the map has TTLs and the clock is set.
+        clock_offset_ms: Option<i64>,
     },
     /// Respond to a client with a part of an image that is held for a backup.
     SendImagePart {

@@ -36,10 +36,8 @@
 //! - [`verdict`] decides what a reading of the clock means.
 //! - [`anchor`] ties log time to the uptime and the baselines, and is stored on disk.
 //! - [`mapping`] drives the anchor while the map is open, and [`store_schedule`] says when to store it.
-//! - [`backup_mark`] dates a backup.
 
 mod anchor;
-mod backup_mark;
 mod baselines;
 mod mapping;
 mod store_schedule;
@@ -50,7 +48,6 @@ use std::time::Duration;
 use raftmap_storage::types::{Index, Term};
 
 pub use self::anchor::WallClockAnchor;
-pub(crate) use self::backup_mark::{add_clock_mark, take_clock_mark, time_since};
 pub(crate) use self::baselines::{
     BASELINE_TRUSTED_AFTER_MS, CLOCK_BASELINES_MAX, ClockBaseline, ClockBaselines,
 };
@@ -100,6 +97,18 @@ pub(super) struct LogProgress {
 /// Returns whether the wall clock shows a time that could be right.
 pub(crate) fn is_plausible(wall_ms: u64) -> bool {
     wall_ms >= PLAUSIBLE_WALL_MS_MIN
+}
+
+/// Returns the offset that dates a backup, if the wall clock shows `wall_ms` at `log_time`. Returns `None` if that clock
+/// was never set.
+pub(crate) fn backup_clock_offset(wall_ms: u64, log_time: LogTime) -> Option<i64> {
+    is_plausible(wall_ms).then(|| offset_between(wall_ms, log_time))
+}
+
+/// Returns the time from `log_time` until the wall clock shows `wall_ms`, given their offset. Without one, returns zero.
+pub(crate) fn time_since(log_time: LogTime, offset_ms: Option<i64>, wall_ms: u64) -> Duration {
+    let then_ms = offset_ms.map(|offset_ms| log_time.0.saturating_add_signed(offset_ms));
+    Duration::from_millis(then_ms.map_or(0, |then_ms| wall_ms.saturating_sub(then_ms)))
 }
 
 /// Returns the wall clock minus log time, in milliseconds.

@@ -43,7 +43,7 @@ use crate::kv::StateMachine;
 use crate::migrate::clock::{is_clock_file_damaged, read_clock_offset};
 use crate::raft::entry::first_index;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
-use crate::replica::wall_clock::{take_clock_mark, time_since};
+use crate::replica::wall_clock::time_since;
 use crate::restore::progress::ProgressReporter;
 use crate::server::io::private_files::wall_clock_ms;
 use crate::server::io::snapshot::lease_marks::LeaseMarks;
@@ -152,9 +152,9 @@ fn merge_restore_sources<F: Fs>(
     {
         let unproven = comparison.check_replaced_sources(position).err();
         let salvaged = salvage::salvage(&mut used, own, unproven.is_none(), &reading.progress)?;
-        if let Some(Salvaged { cluster, configuration, map, doubts }) = salvaged {
+        if let Some(Salvaged { cluster, configuration, clock_offset_ms, map, doubts }) = salvaged {
             let is_whole = doubts.is_empty();
-            let start = StartingState { cluster, configuration, map, in_file: None, doubts };
+            let start = StartingState { cluster, configuration, clock_offset_ms, map, in_file: None, doubts };
             describe_salvage(&mut sources, used[own], unproven.as_ref());
             state = Some(RecoveredState::replayed(start, &mut used, reading)?);
             proof = unproven.filter(|_| is_whole).map_or(Ok(()), Err);
@@ -239,7 +239,7 @@ impl<F: Fs> RecoveredState<F> {
         opened: &mut [&mut OpenedSource<F>],
         reading: &SourceReadOptions,
     ) -> Result<Self, RestoreError> {
-        let StartingState { cluster, mut configuration, map, in_file, doubts } = start;
+        let StartingState { cluster, configuration, clock_offset_ms, map, in_file, doubts } = start;
         let mut state = Self {
             sources: Vec::new(),
             cluster,
@@ -251,7 +251,7 @@ impl<F: Fs> RecoveredState<F> {
             doubts,
             staleness: opened.iter().find_map(|source| source.outdated.clone()),
             progress: reading.progress.clone(),
-            clock_offset_ms: take_clock_mark(&mut configuration),
+            clock_offset_ms,
             configuration,
             has_lost_age: false,
             missing: None,
@@ -374,7 +374,6 @@ impl<F: Fs> RecoveredState<F> {
         {
             // The header of a backup has marks among its revoked keys.
             LeaseMarks::take_from(&mut newest);
-            take_clock_mark(&mut newest);
             self.configuration.revoked = newest.revoked;
             self.configuration.closed = newest.closed;
         }

@@ -93,7 +93,7 @@ pub(super) fn map_bytes_in_memory_max() -> u64 {
 pub(super) struct SourceSnapshot {
     pub(super) reader: SnapshotFileReader,
     /// The path of the source that the snapshot belongs to, for error messages.
-    source: PathBuf,
+    pub(super) source: PathBuf,
     pairs: SnapshotPairStorage,
     /// The leased keys that the snapshot's data directory lists. Empty for a backup.
     leased: Vec<LeasedKeyExpiry>,

@@ -22,7 +22,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::names::FENCED;
 use raftmap_storage::snapshot::{
     SalvagedSnapshotFile, SnapshotError, SnapshotFileHeader, SnapshotFileReader, file_name, parse_file_name,
-    read_header,
+    read_header_with_fields,
 };
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{SalvagedLog, salvage};
@@ -35,6 +35,7 @@ use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION, EntryKind};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::replica::stop::chain;
 use crate::restore::input::{self, SourceKind};
+use crate::server::io::snapshot::fields::SnapshotFields;
 use crate::server::io::snapshot::load;
 use crate::server::start::state::check_not_restoring;
 
@@ -65,6 +66,7 @@ pub(super) struct SnapshotHeader {
     pub(super) authority: ClusterId,
     /// The cluster's configuration at `position`.
     pub(super) configuration: Configuration,
+    pub(super) fields: SnapshotFields,
 }
 
 impl<F: Fs> OpenedSource<F> {
@@ -83,8 +85,9 @@ impl<F: Fs> OpenedSource<F> {
         reading: &SourceReadOptions,
     ) -> Result<Self, RestoreError> {
         // A snapshot's roster is its encoded configuration.
-        let headers =
-            SnapshotHeader::new(path.into(), backup.header(), backup.roster()).into_iter().collect();
+        let headers = SnapshotHeader::new(path.into(), backup.header(), backup.roster(), backup.fields())
+            .into_iter()
+            .collect();
         reject_later_format(&backup, path)?;
 
         let snapshot = Some(SourceSnapshot::from_backup(backup, path, reading)?);
@@ -201,7 +204,12 @@ impl<F: Fs> OpenedSource<F> {
 
         // The wrong byte may have been in the header.
         if self.headers.iter().all(|header| header.path != file) {
-            self.headers.extend(SnapshotHeader::new(file.into(), reader.header(), reader.roster()));
+            self.headers.extend(SnapshotHeader::new(
+                file.into(),
+                reader.header(),
+                reader.roster(),
+                reader.fields(),
+            ));
             self.headers.sort_by_key(|header| Reverse(header.position.index));
         }
         Ok(Some(reader))
@@ -341,19 +349,20 @@ impl<F: Fs> OpenedSource<F> {
 impl SnapshotHeader {
     /// Reads the header of the snapshot file at `path`, or returns `None` if the header is unreadable.
     fn read(fs: &impl Fs, path: PathBuf) -> Option<Self> {
-        let (header, configuration) = read_header(fs, &path).ok()?;
-        Self::new(path, &header, &configuration)
+        let (header, configuration, fields) = read_header_with_fields(fs, &path).ok()?;
+        Self::new(path, &header, &configuration, &fields)
     }
 
     /// Decodes a header and its encoded configuration. An empty `configuration` means cluster version 1, at which the
     /// header lists only the voters.
-    fn new(path: PathBuf, header: &SnapshotFileHeader, configuration: &[u8]) -> Option<Self> {
-        let configuration = if configuration.is_empty() {
+    fn new(path: PathBuf, header: &SnapshotFileHeader, configuration: &[u8], fields: &[u8]) -> Option<Self> {
+        let mut configuration = if configuration.is_empty() {
             Configuration::from_bootstrap_voters(&header.membership.voters)
         } else {
             Configuration::decode(configuration).ok()?
         };
-        Some(Self { path, position: header.position, authority: header.cluster, configuration })
+        let fields = SnapshotFields::decode(fields, &mut configuration, &path).ok()?;
+        Some(Self { path, position: header.position, authority: header.cluster, configuration, fields })
     }
 }
 

@@ -11,6 +11,7 @@ use super::snapshot::SourceSnapshot;
 use super::source::{OpenedSource, up_to_date_rank};
 use crate::kv::{LeaseKind, Limits, LogTime, StateMachine};
 use crate::raft::membership::configuration::Configuration;
+use crate::server::io::snapshot::fields::SnapshotFields;
 use crate::server::io::snapshot::lease_marks::LeaseMarks;
 use crate::server::io::snapshot::load;
 
@@ -18,6 +19,7 @@ use crate::server::io::snapshot::load;
 pub(super) struct StartingState {
     pub(super) cluster: ClusterId,
     pub(super) configuration: Configuration,
+    pub(super) clock_offset_ms: Option<i64>,
     pub(super) map: StateMachine,
     pub(super) in_file: Option<FileBackedSnapshot>,
     pub(super) doubts: Doubts,
@@ -53,6 +55,10 @@ pub(super) fn starting_state_for_replay<F: Fs>(
         if let (Some(mut map), Ok(mut configuration)) =
             (map, load::read_snapshot_configuration(&snapshot.reader))
         {
+            let fields =
+                SnapshotFields::decode(snapshot.reader.fields(), &mut configuration, &snapshot.source)
+                    .map_err(RestoreError::Snapshot)?;
+
             // The replay keeps track of the leased keys from here on.
             let leased = snapshot.leased_keys(&LeaseMarks::take_from(&mut configuration))?;
             for key in &leased {
@@ -64,6 +70,7 @@ pub(super) fn starting_state_for_replay<F: Fs>(
             return Ok(Some(StartingState {
                 cluster,
                 configuration,
+                clock_offset_ms: fields.clock_offset_ms,
                 map,
                 in_file,
                 doubts: Doubts::default(),
@@ -80,6 +87,7 @@ pub(super) fn starting_state_for_replay<F: Fs>(
         cluster: bootstrap.cluster,
         configuration,
         map,
+        clock_offset_ms: None,
         in_file: None,
         doubts: Doubts::default(),
     }))
@@ -102,6 +110,7 @@ pub(super) fn start_without_first_entries<F: Fs>(
         cluster: identity.cluster,
         configuration: alone,
         map: StateMachine::in_place_of_snapshot(Limits::WIDEST, Position::ZERO, LogTime(0)),
+        clock_offset_ms: None,
         in_file: None,
         doubts: Doubts::default(),
     })

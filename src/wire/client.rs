@@ -444,6 +444,9 @@ pub enum ResponseBody {
         /// fixed.
         #[serde(with = "octets")]
         configuration: Bytes,
+        /// The further fields for the backup's header, which the client stores as they are.
+        #[serde(with = "octets")]
+        fields: Bytes,
     },
     /// A part of an image.
     Part {

@@ -495,8 +495,9 @@ fn client_responses_have_their_golden_bytes() {
             cluster,
             membership,
             configuration: Bytes::from_static(b"r"),
+            fields: Bytes::from_static(b"f"),
         }),
-        "0500090109020707070707070707070707070707070701010172",
+        "05000901090207070707070707070707070707070707010101720166",
     );
     check_response(Ok(ResponseBody::Part { bytes: Bytes::from_static(b"xy"), last: true }), "05000a02787901");
     let leader = Some((NodeId(2), ([127, 0, 0, 1], 7002).into()));

@@ -204,3 +204,92 @@ async fn a_failed_backup_keeps_the_earlier_file_and_leaves_no_temporary_file() {
         (earlier, 2)
     );
 }
+
+/// Copies the backup `file` into the new folder `dir`, with other fields in its header.
+fn with_header_fields(file: &Path, dir: &Path, fields: &[u8]) -> std::path::PathBuf {
+    use raftmap::storage::os::OsFs;
+    use raftmap::storage::snapshot::{SnapshotFileReader, SnapshotFileWriter, file_name};
+
+    std::fs::create_dir(dir).unwrap();
+    let reader = SnapshotFileReader::open_file(&OsFs, file).unwrap();
+    let mut writer =
+        SnapshotFileWriter::with_fields(OsFs, dir, reader.header().clone(), reader.roster(), fields).unwrap();
+    for chunk in reader.content() {
+        writer.write(&chunk.unwrap()).unwrap();
+    }
+    dir.join(file_name(writer.publish().unwrap().position))
+}
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// Returns a header's fields: the clock offset, two hours before `offset_ms`, between the unknown fields 0 and 9.
+fn older_among_unknown_fields(offset_ms: u64) -> Vec<u8> {
+    // A signed number is stored doubled.
+    let doubled = 2 * (offset_ms - 2 * HOUR.as_millis() as u64);
+    [&b"\x03\x00\x01?\x01\x0a\x01\xfd"[..], &doubled.to_le_bytes(), b"\x09\x05later"].concat()
+}
+
+fn now_ms() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
+}
+
+#[test]
+fn a_salvage_takes_the_age_from_a_backup_if_the_directory_has_lost_it() {
+    let (map, home) = (support::RottingMap::create(), tempfile::tempdir().unwrap());
+    let older =
+        with_header_fields(&map.backup, &home.path().join("older"), &older_among_unknown_fields(now_ms()));
+    for file in [&map.files("snap-")[0], &map.dir.join("CLOCK")] {
+        std::fs::remove_file(file).unwrap();
+    }
+
+    let left = |backup: &Path| {
+        restore::look(&[map.dir.clone(), backup.into()]).unwrap().ttl(b"key/0021").unwrap()
+    };
+    let (of_older, as_taken) = (left(&older), left(&map.backup));
+    assert!(of_older + HOUR / 2 < as_taken, "{of_older:?} and {as_taken:?}");
+}
+
+#[test]
+fn a_backup_is_dated_by_its_header_beside_unknown_fields_and_despite_damage() {
+    let home = tempfile::tempdir().unwrap();
+    let (map, file) = (Map::open(home.path().join("map")).unwrap(), home.path().join("backup"));
+    map.put_for("day", "", 24 * HOUR).unwrap();
+    map.put_for("hour", "", HOUR).unwrap();
+    map.backup(&file).unwrap();
+
+    let taken = backup::VerifiedBackup::open(&file, drop).unwrap().file().fields().clone();
+    let doubled = taken.strip_prefix(b"\x01\x01\x0a\x01\xfd").unwrap().try_into().unwrap();
+    let fields = older_among_unknown_fields(u64::from_le_bytes(doubled) / 2);
+    let later = with_header_fields(&file, &home.path().join("later"), &fields);
+
+    let mut exported = Vec::new();
+    let visited = backup::VerifiedBackup::open(&later, drop).unwrap().for_each(now_ms(), |pair, ttl| {
+        exported.extend(ttl.map(|_| pair.key.to_vec()));
+        Ok::<_, ()>(())
+    });
+    assert_eq!((visited.unwrap(), exported), (Ok(()), vec![b"day".to_vec()]));
+
+    // The file is intact, or has a wrong byte in the offset.
+    let intact = std::fs::read(&later).unwrap();
+    let offset_end = intact.windows(7).position(|bytes| bytes == b"\x09\x05later").unwrap();
+    for damaged in [0..0, offset_end - 4..offset_end - 3] {
+        let mut bytes = intact.clone();
+        bytes[damaged.clone()].iter_mut().for_each(|byte| *byte ^= 0x55);
+        std::fs::write(&later, bytes).unwrap();
+        assert_eq!(backup::check(&later).is_ok(), damaged.is_empty());
+
+        let restored = restore_and_open(&later, &home.path().join(format!("restored-{}", damaged.start)));
+        let found = restored.get_with_ttl(["day", "hour"]).unwrap();
+        assert!(
+            found[0].as_ref().unwrap().left.unwrap() <= 22 * HOUR && found[1].is_none(),
+            "{damaged:?}: {found:?}"
+        );
+    }
+
+    let malformed = with_header_fields(&file, &home.path().join("malformed"), b"\x01\x01\x01\x07");
+    let refusals = [
+        raftmap::chain(&backup::check(&malformed).unwrap_err()),
+        raftmap::chain(&restore::look(&[malformed]).unwrap_err()),
+    ];
+    assert!(refusals.iter().all(|refusal| refusal.contains("fields cannot be decoded")), "{refusals:?}");
+}

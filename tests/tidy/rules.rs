@@ -174,6 +174,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "crate::replica::wall_clock",
             "crate::restore::image_of_live_map",
             "crate::restore::input",
+            "crate::server::io::snapshot::fields",
             "crate::wire",
             "raftmap_net",
             "raftmap_storage",

@@ -23,7 +23,7 @@ use super::writes::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::{BackgroundJob, ClientId, CompactCondition, Replica, ReplicaEnvironment, Requester};
 use crate::kv::{self, KEY_BYTES_MAX, SessionOwner, Transact, WriteBatch};
 use crate::raft::membership::request::{AdminError, AdminRequest};
-use crate::replica::wall_clock::add_clock_mark;
+use crate::replica::wall_clock::backup_clock_offset;
 use crate::wire::client::{
     Leadership, REPORTED_LEADERSHIPS_MAX, Refusal, Request, RequestBody, Response, ResponseBody,
 };
@@ -250,14 +250,11 @@ impl Replica {
         let own = if self.is_leader() { None } else { self.read_own_time(effects) };
         let present = own.unwrap_or(self.log_time_for_ttls());
 
-        let mut configuration = configuration_for_image(&self.raft, self.map.applied_index());
+        let configuration = configuration_for_image(&self.raft, self.map.applied_index());
         let image = self.map.backup_image();
-        if self.map.keys_with_ttl_count() > 0
-            && let Some(wall_ms) = effects.wall_clock_ms()
-        {
-            add_clock_mark(Arc::make_mut(&mut configuration), wall_ms, present);
-        }
-        effects.start_job(BackgroundJob::HoldImage { requester, image, configuration });
+        let wall_ms = effects.wall_clock_ms().filter(|_| self.map.keys_with_ttl_count() > 0);
+        let clock_offset_ms = wall_ms.and_then(|wall_ms| backup_clock_offset(wall_ms, present));
+        effects.start_job(BackgroundJob::HoldImage { requester, image, configuration, clock_offset_ms });
     }
 
     /// Returns the leaderships by which clients compare this node's history with what they have seen.

@@ -38,6 +38,7 @@ use crate::kv::{LeaseKind, Limits, LogTime, RecordCounts, StateMachine, queue_ke
 use crate::migrate;
 use crate::raft::membership::configuration::Configuration;
 use crate::restore::progress::{self, ProgressReporter};
+use crate::server::io::snapshot::fields::SnapshotFields;
 use crate::server::io::snapshot::lease_marks::LeaseMarks;
 use crate::server::io::snapshot::tables::load_map_without_tables;
 
@@ -48,6 +49,7 @@ const BYTES_PER_PROGRESS_REPORT: u64 = 64 << 10;
 pub(super) struct Salvaged {
     pub(super) cluster: ClusterId,
     pub(super) configuration: Configuration,
+    pub(super) clock_offset_ms: Option<i64>,
     pub(super) map: StateMachine,
     pub(super) doubts: Doubts,
 }
@@ -74,7 +76,7 @@ pub(super) fn salvage<F: Fs>(
     let older = newest_intact_map(sources, position)?;
     let source = &*sources[own];
     let Some(damaged) = &source.damaged else { return Ok(None) };
-    let (Some(head), Some((cluster, configuration))) =
+    let (Some(head), Some((cluster, configuration, fields))) =
         (head_of(damaged, older.as_ref().map(|(_, map)| map)), settings_at(position, sources, own))
     else {
         return Ok(None);
@@ -117,7 +119,7 @@ pub(super) fn salvage<F: Fs>(
     if damaged.file.is_none() && !damaged.content.as_ref().is_some_and(|content| content.has_sessions) {
         doubts.lose_sessions_through(position.index);
     }
-    Ok(Some(Salvaged { cluster, configuration, map, doubts }))
+    Ok(Some(Salvaged { cluster, configuration, clock_offset_ms: fields.clock_offset_ms, map, doubts }))
 }
 
 /// Returns the map of the newest intact snapshot up to `position`, and the number of its source.
@@ -155,12 +157,12 @@ fn head_of(damaged: &DamagedSnapshot, older: Option<&StateMachine>) -> Option<St
     Some(StateMachine::in_place_of_snapshot(limits, damaged.position, log_time))
 }
 
-/// Returns the cluster's name and its configuration, from the newest readable snapshot header up to `position`.
+/// Returns the cluster's name, its configuration and the further fields, from the newest readable snapshot header up to `position`.
 fn settings_at<F: Fs>(
     position: Position,
     sources: &[&mut OpenedSource<F>],
     own: usize,
-) -> Option<(ClusterId, Configuration)> {
+) -> Option<(ClusterId, Configuration, SnapshotFields)> {
     let headers = sources.iter().flat_map(|source| &source.headers);
     let header = headers
         .filter(|header| header.position.index <= position.index)
@@ -168,13 +170,13 @@ fn settings_at<F: Fs>(
     let Some(header) = header else {
         let cluster = sources[own].log.as_ref()?.identity()?.cluster;
         let empty = Configuration::from_bootstrap_voters(&BTreeSet::new());
-        return Some((cluster, empty));
+        return Some((cluster, empty, SnapshotFields::default()));
     };
 
     // The header of a backup has marks of leases among its revoked keys.
     let mut configuration = header.configuration.clone();
     LeaseMarks::take_from(&mut configuration);
-    Some((header.authority, configuration))
+    Some((header.authority, configuration, header.fields))
 }
 
 /// The temporary tables that a salvage writes.

@@ -258,7 +258,9 @@ pub(crate) fn verify_snapshot<F: Fs>(
 ) -> Result<Bytes, OpenError> {
     let Some(id) = snapshot else { return Ok(Bytes::new()) };
     let found = snapshot::verify_snapshot_with_details(fs, dir, id);
-    found.map(|found| found.roster).map_err(|error| OpenError::from_snapshot_error(error, dir, id.position))
+    found
+        .map(|found| found.opaque.roster)
+        .map_err(|error| OpenError::from_snapshot_error(error, dir, id.position))
 }
 
 impl OpenError {

@@ -1,23 +1,25 @@
 //! Encodes and decodes the sections of a snapshot file: a header, checksummed chunks of content, and a trailer. This
 //! module does no I/O. All integers are little-endian.
 //!
-//! The header has 72 bytes, plus either the voters (version 1) or the *roster* (version 2). The roster is the encoded
-//! cluster configuration, which is opaque to this crate.
+//! The header has 72 bytes, plus either the voters (version 1), the *roster* (version 2), or the roster and the *fields*
+//! (version 3). The roster is the encoded cluster configuration, and the fields are whatever else the caller records about
+//! the snapshot. Both are opaque to this crate.
 //!
 //! | offset | bytes      | field                                                    |
 //! |--------|------------|----------------------------------------------------------|
 //! | 0      | 8          | magic `RAFTSNP\1`                                        |
-//! | 8      | 4          | format version, 1 or 2                                   |
+//! | 8      | 4          | format version, 1 to 3                                   |
 //! | 12     | 4          | length of this header, its CRC included                  |
 //! | 16     | 8          | index                                                    |
 //! | 24     | 8          | term                                                     |
 //! | 32     | 16         | cluster id                                               |
 //! | 48     | 8          | group id, 0                                              |
 //! | 56     | 4          | version 1: voters, at most [`MEMBERS_MAX`]               |
-//! |        |            | version 2: bytes of the roster, 1 to [`ROSTER_MAX`]      |
+//! |        |            | later: bytes of the roster, 1 to [`ROSTER_MAX`]          |
 //! | 60     | 4          | learners, 0                                              |
 //! | 64     | 8 * voters | version 1: their node ids, rising, none 0                |
-//! |        | roster     | version 2: the roster                                    |
+//! |        | roster     | later: the roster                                        |
+//! | …      | 1 or more  | version 3: the fields                                    |
 //! | …      | 4          | reserved, 0                                              |
 //! | …      | 4          | CRC-32 of every header byte before                       |
 //!
@@ -50,7 +52,7 @@ pub const CHUNK: usize = 64 * 1024;
 /// The maximum number of voters in a header.
 pub const MEMBERS_MAX: usize = 500;
 
-/// The maximum size in bytes of the encoded cluster configuration in a header.
+/// The maximum size in bytes of the encoded cluster configuration in a header, together with its further fields.
 pub const ROSTER_MAX: usize = 32 * 1024;
 
 /// The size of a chunk's checksum, which precedes its content.
@@ -75,6 +77,8 @@ pub(crate) const TRAILER_MAGIC: [u8; 8] = *b"SNAPEND\x01";
 const FORMAT_VERSION_WITH_VOTERS: u32 = 1;
 /// The format version whose header holds a roster.
 const FORMAT_VERSION_WITH_CONFIGURATION: u32 = 2;
+/// The format version whose header holds a roster and fields.
+const FORMAT_VERSION_WITH_FIELDS: u32 = 3;
 
 /// The size of the header's fields before the voters or the roster.
 const HEADER_FIXED_BYTES: usize = 64;
@@ -106,6 +110,15 @@ pub(super) enum SnapshotFormatError {
     Damaged(&'static str),
     /// The bytes are intact, but were written by a later version. The text names the unknown feature.
     Unsupported(&'static str),
+}
+
+/// The parts of a header that only the caller understands.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OpaqueParts {
+    /// Empty in version 1.
+    pub(crate) roster: Bytes,
+    /// Empty before version 3.
+    pub(super) fields: Bytes,
 }
 
 /// The decoded trailer of a snapshot file.
@@ -174,13 +187,14 @@ pub(super) fn verify_chunk(number: u64, chunk: &[u8]) -> Option<&[u8]> {
     (u32::from_le_bytes(*crc) == chunk_crc(number, content)).then_some(content)
 }
 
-/// Encodes a header. If `roster` is not empty, it is stored instead of the voters. The caller must have checked
+/// Encodes a header. If `roster` is not empty, it is stored with `fields` instead of the voters. The caller must have checked
 /// [`MEMBERS_MAX`] and [`ROSTER_MAX`].
-pub(super) fn encode_header(header: &SnapshotFileHeader, roster: &[u8]) -> Vec<u8> {
+pub(super) fn encode_header(header: &SnapshotFileHeader, roster: &[u8], fields: &[u8]) -> Vec<u8> {
     let voters: Vec<u8> = header.membership.voters.iter().flat_map(|voter| voter.0.to_le_bytes()).collect();
-    let (version, count, members) = match roster {
-        [] => (FORMAT_VERSION_WITH_VOTERS, header.membership.voters.len(), &voters[..]),
-        roster => (FORMAT_VERSION_WITH_CONFIGURATION, roster.len(), roster),
+    let (version, count, members) = match (roster, fields) {
+        ([], _) => (FORMAT_VERSION_WITH_VOTERS, header.membership.voters.len(), voters),
+        (_, []) => (FORMAT_VERSION_WITH_CONFIGURATION, roster.len(), roster.to_vec()),
+        (_, _) => (FORMAT_VERSION_WITH_FIELDS, roster.len(), [roster, fields].concat()),
     };
     let length = SNAPSHOT_HEADER_BYTES_MIN + members.len();
 
@@ -196,7 +210,7 @@ pub(super) fn encode_header(header: &SnapshotFileHeader, roster: &[u8]) -> Vec<u
     bytes.extend_from_slice(&0u64.to_le_bytes());
     bytes.extend_from_slice(&(count as u32).to_le_bytes());
     bytes.extend_from_slice(&0u32.to_le_bytes());
-    bytes.extend_from_slice(members);
+    bytes.extend_from_slice(&members);
     bytes.extend_from_slice(&0u32.to_le_bytes());
     append_crc(bytes)
 }
@@ -224,16 +238,15 @@ pub(super) fn claimed_header_len(start: &[u8]) -> Option<usize> {
     Some(LATER_FORMAT_HEADER_BYTES_MAX.min(u32_at(start, HEADER_LENGTH_AT).ok()? as usize))
 }
 
-/// Decodes a header, and returns it with its roster. `bytes` must have exactly the length that the header claims. In
-/// version 1 the roster is empty, and in version 2 the set of voters is.
-pub(super) fn decode_header(bytes: &[u8]) -> Result<(SnapshotFileHeader, Bytes), SnapshotFormatError> {
+/// Decodes a header. `bytes` must have exactly the length that the header claims. Only version 1 has a set of voters.
+pub(super) fn decode_header(bytes: &[u8]) -> Result<(SnapshotFileHeader, OpaqueParts), SnapshotFormatError> {
     if header_len(bytes)? != bytes.len() || !has_valid_crc(bytes) {
         return Err(SnapshotFormatError::Damaged("the header's checksum does not match"));
     }
 
     // The checksum matches, so unknown values mean a later format and not damage.
     let version = u32_at(bytes, HEADER_VERSION_AT)?;
-    let is_known_version = matches!(version, FORMAT_VERSION_WITH_VOTERS | FORMAT_VERSION_WITH_CONFIGURATION);
+    let is_known_version = matches!(version, FORMAT_VERSION_WITH_VOTERS..=FORMAT_VERSION_WITH_FIELDS);
     if !bytes.starts_with(&SNAPSHOT_MAGIC) || !is_known_version {
         return Err(SnapshotFormatError::Unsupported("a format version"));
     }
@@ -244,10 +257,10 @@ pub(super) fn decode_header(bytes: &[u8]) -> Result<(SnapshotFileHeader, Bytes),
     let reserved_at = bytes.len() - HEADER_TAIL_BYTES;
     let members = bytes.get(HEADER_FIXED_BYTES..reserved_at).unwrap_or_default();
     let count = u32_at(bytes, HEADER_COUNT_AT)? as usize;
-    let (voters, roster) = if version == FORMAT_VERSION_WITH_VOTERS {
-        (decode_voters(members, count)?, Bytes::new())
+    let (voters, opaque) = if version == FORMAT_VERSION_WITH_VOTERS {
+        (decode_voters(members, count)?, OpaqueParts::default())
     } else {
-        (BTreeSet::new(), decode_roster(members, count)?)
+        (BTreeSet::new(), split_opaque_parts(members, count, version)?)
     };
 
     // A later format may also use the reserved field.
@@ -262,15 +275,25 @@ pub(super) fn decode_header(bytes: &[u8]) -> Result<(SnapshotFileHeader, Bytes),
         cluster: ClusterId(array_at(bytes, HEADER_CLUSTER_AT)?),
         membership: StaticMembership { voters },
     };
-    Ok((header, roster))
+    Ok((header, opaque))
 }
 
-/// Returns a copy of the roster, which must not be empty and must have the `length` that the header states.
-fn decode_roster(bytes: &[u8], length: usize) -> Result<Bytes, SnapshotFormatError> {
-    if bytes.is_empty() || bytes.len() != length {
-        return Err(SnapshotFormatError::Damaged("the header's length does not fit its configuration"));
+/// Splits `bytes` into a roster of `roster_length` bytes and the fields, which exactly the versions from 3 on have.
+fn split_opaque_parts(
+    bytes: &[u8],
+    roster_length: usize,
+    version: u32,
+) -> Result<OpaqueParts, SnapshotFormatError> {
+    match bytes.split_at_checked(roster_length) {
+        Some((roster, fields))
+            if !roster.is_empty() && fields.is_empty() == (version < FORMAT_VERSION_WITH_FIELDS) =>
+        {
+            Ok(OpaqueParts { roster: Bytes::copy_from_slice(roster), fields: Bytes::copy_from_slice(fields) })
+        }
+        Some(_) | None => {
+            Err(SnapshotFormatError::Damaged("the header's length does not fit its configuration"))
+        }
     }
-    Ok(Bytes::copy_from_slice(bytes))
 }
 
 /// Decodes `count` node ids, which must be nonzero and strictly ascending.
@@ -412,10 +435,14 @@ mod tests {
     }
 
     fn with_roster(roster: &[u8]) -> Vec<u8> {
+        with_fields(roster, b"")
+    }
+
+    fn with_fields(roster: &[u8], fields: &[u8]) -> Vec<u8> {
         let membership = StaticMembership { voters: [NodeId(1), NodeId(2), NodeId(3)].into() };
         let header =
             SnapshotFileHeader { position: Position::new(7, 2), cluster: ClusterId([1; 16]), membership };
-        encode_header(&header, roster)
+        encode_header(&header, roster, fields)
     }
 
     /// Changes a field and fixes the checksum, so that only the value is wrong.
@@ -440,7 +467,7 @@ mod tests {
         damaged(12, &(sound.len() as u32 + 8).to_le_bytes(), "checksum");
         damaged(12, &(SNAPSHOT_HEADER_BYTES_MAX as u32 + 1).to_le_bytes(), "out of bounds");
         damaged(12, &(SNAPSHOT_HEADER_BYTES_MIN as u32 - 1).to_le_bytes(), "out of bounds");
-        unsupported(8, &3u32.to_le_bytes());
+        unsupported(8, &4u32.to_le_bytes());
         unsupported(48, &1u64.to_le_bytes());
         unsupported(60, &1u32.to_le_bytes());
         damaged(56, &2u32.to_le_bytes(), "does not fit its voters");
@@ -455,7 +482,7 @@ mod tests {
     #[test]
     fn a_snapshot_header_holds_either_voters_or_an_encoded_configuration() {
         let sound = with_roster(b"roster");
-        let (found, roster) = decode_header(&sound).unwrap();
+        let (found, OpaqueParts { roster, .. }) = decode_header(&sound).unwrap();
         assert!(found.membership.voters.is_empty() && found.position == Position::new(7, 2));
         assert_eq!(&roster[..], b"roster");
         let damaged =
@@ -475,9 +502,25 @@ mod tests {
         assert!(decode_header(&empty).is_err(), "three voters are no roster of three bytes");
         let longest = with_roster(&[7; ROSTER_MAX]);
         assert_eq!(
-            (longest.len(), decode_header(&longest).unwrap().1.len()),
+            (longest.len(), decode_header(&longest).unwrap().1.roster.len()),
             (LATER_FORMAT_HEADER_BYTES_MAX, ROSTER_MAX)
         );
+    }
+
+    #[test]
+    fn a_snapshot_header_has_fields_exactly_from_version_3_on() {
+        let sound = with_fields(b"roster", b"fields");
+        let opaque = OpaqueParts { roster: "roster".into(), fields: "fields".into() };
+        assert_eq!(decode_header(&sound).unwrap().1, opaque);
+
+        let without_fields = resealed(with_roster(b"roster"), HEADER_VERSION_AT, &[3]);
+        let changed =
+            [(HEADER_VERSION_AT, 2), (HEADER_COUNT_AT, 0), (HEADER_COUNT_AT, 12), (HEADER_COUNT_AT, 13)];
+        for header in
+            changed.map(|(at, value)| resealed(sound.clone(), at, &[value])).iter().chain([&without_fields])
+        {
+            assert!(matches!(decode_header(header), Err(SnapshotFormatError::Damaged(_))), "{header:?}");
+        }
     }
 
     #[test]

@@ -13,7 +13,7 @@
 //!
 //! | section | bytes            | content                                                                 |
 //! |---------|------------------|-------------------------------------------------------------------------|
-//! | header  | 72 and more      | position, cluster, voters or configuration, CRC-32                      |
+//! | header  | 72 and more      | position, cluster, voters or configuration and fields, CRC-32           |
 //! | chunks  | 4 + up to 64 KiB | CRC-32 of (chunk number, content), then content; only the last is short |
 //! | trailer | 64               | content length, file length, BLAKE3 of all before the trailer, CRC-32   |
 //!
@@ -44,9 +44,9 @@ pub use format::{CHUNK, MEMBERS_MAX, ROSTER_MAX};
 pub(crate) use format::{
     SNAPSHOT_MAGIC, SNAPSHOT_TRAILER_BYTES, TRAILER_MAGIC, TrailerLocation, is_later_snapshot,
 };
-#[doc(hidden)]
-pub use read::ArrivingSnapshotVerifier;
 pub(crate) use read::verify_snapshot_with_details;
+#[doc(hidden)]
+pub use read::{ArrivingSnapshotVerifier, read_header_with_fields};
 pub use read::{SnapshotContentReader, SnapshotFileReader, read_header, verify, verify_file};
 pub use salvage::SalvagedSnapshotFile;
 pub use write::{SYNC_STEP, SnapshotFileReceiver, SnapshotFileWriter};

@@ -23,8 +23,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::format::{
-    self, CHUNK_CRC_BYTES, CHUNK_WITH_CRC_BYTES, SNAPSHOT_HEADER_BYTES_MIN, SNAPSHOT_TRAILER_BYTES,
-    SnapshotChunkLayout, SnapshotFormatError, decode_header, decode_trailer, verify_chunk,
+    self, CHUNK_CRC_BYTES, CHUNK_WITH_CRC_BYTES, OpaqueParts, SNAPSHOT_HEADER_BYTES_MIN,
+    SNAPSHOT_TRAILER_BYTES, SnapshotChunkLayout, SnapshotFormatError, decode_header, decode_trailer,
+    verify_chunk,
 };
 use super::{
     MAP_OPERATION_TEXT, MEASURE_OPERATION_TEXT, OPEN_OPERATION_TEXT, SnapshotError, SnapshotFileHeader,
@@ -136,7 +137,13 @@ impl SnapshotFileReader {
     /// Returns the cluster configuration at the snapshot's position, as the writer encoded it. It is empty if the
     /// header lists voters instead.
     pub fn roster(&self) -> &Bytes {
-        &self.checked.roster
+        &self.checked.opaque.roster
+    }
+
+    /// Returns the header's further fields, as the writer encoded them. They are empty if it gave none.
+    #[doc(hidden)]
+    pub fn fields(&self) -> &Bytes {
+        &self.checked.opaque.fields
     }
 
     /// Returns the snapshot's id, by which the log records it and a leader announces it.
@@ -281,10 +288,21 @@ pub fn verify_file<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotId, SnapshotFi
 /// # Errors
 /// The same as for [`verify`], but only for the header.
 pub fn read_header<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotFileHeader, Bytes), SnapshotError> {
+    read_header_with_fields(fs, path).map(|(header, roster, _fields)| (header, roster))
+}
+
+/// As [`read_header`], but also returns the header's [further fields](SnapshotFileReader::fields).
+///
+/// # Errors
+/// As [`read_header`].
+pub fn read_header_with_fields<F: Fs>(
+    fs: &F,
+    path: &Path,
+) -> Result<(SnapshotFileHeader, Bytes, Bytes), SnapshotError> {
     let file = open_snapshot_file(fs, path)?;
     let length = file_len(&file, path)?;
     let checked = SnapshotVerifier::new(path).check_header(&file, length)?;
-    Ok((checked.header, checked.roster))
+    Ok((checked.header, checked.opaque.roster, checked.opaque.fields))
 }
 
 /// What the checked header and trailer of a snapshot file say about it.
@@ -292,8 +310,7 @@ pub fn read_header<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotFileHeader, By
 pub(crate) struct VerifiedSnapshotFile {
     pub(super) id: SnapshotId,
     pub(super) header: SnapshotFileHeader,
-    /// The encoded cluster configuration. Empty if the header lists voters instead.
-    pub(crate) roster: Bytes,
+    pub(crate) opaque: OpaqueParts,
     /// The positions of the chunks in the file.
     layout: SnapshotChunkLayout,
 }
@@ -344,8 +361,7 @@ fn verify_snapshot_file(file: &impl File, path: &Path) -> Result<VerifiedSnapsho
 /// The contents of a header whose checksum matches.
 struct CheckedHeader {
     header: SnapshotFileHeader,
-    /// The encoded cluster configuration. Empty if the header lists voters instead.
-    roster: Bytes,
+    opaque: OpaqueParts,
     /// The length of the header in the file, in bytes.
     length: u64,
 }
@@ -396,7 +412,7 @@ impl SnapshotVerifier {
             let trailer_at = file_length.saturating_sub(SNAPSHOT_TRAILER_BYTES as u64);
             let header = self.check_header(file, trailer_at)?;
             self.layout = SnapshotChunkLayout::of(file_length, header.length);
-            self.roster = header.roster;
+            self.roster = header.opaque.roster;
         }
 
         let Some(layout) = self.layout else { return Ok(None) };
@@ -454,7 +470,7 @@ impl SnapshotVerifier {
             header => header,
         };
         let trailer = trailer.map_err(|fault| self.format_error(trailer_at, fault))?;
-        let CheckedHeader { header, roster, length: header_length } = header?;
+        let CheckedHeader { header, opaque, length: header_length } = header?;
 
         // The trailer must agree with the layout that the file's length implies.
         let layout = match SnapshotChunkLayout::of(length, header_length) {
@@ -466,7 +482,7 @@ impl SnapshotVerifier {
         };
 
         let id = SnapshotId { position: header.position, length, digest: trailer.digest };
-        Ok(VerifiedSnapshotFile { id, header, roster, layout })
+        Ok(VerifiedSnapshotFile { id, header, opaque, layout })
     }
 
     /// Reads `length` bytes at `offset` into the buffer, and returns them. `length` must not exceed a chunk with its
@@ -489,13 +505,13 @@ impl SnapshotVerifier {
         }
 
         let decoded = decode_header(self.read(file, 0, length)?);
-        let (header, roster) = decoded.map_err(|fault| self.format_error(0, fault))?;
+        let (header, opaque) = decoded.map_err(|fault| self.format_error(0, fault))?;
 
         // The header may be read more than once, but must enter the digest only once.
         if self.digest.count() == 0 {
             self.digest.update(self.buffer.get(..length).unwrap_or_default());
         }
-        Ok(CheckedHeader { header, roster, length: length as u64 })
+        Ok(CheckedHeader { header, opaque, length: length as u64 })
     }
 
     /// Reads and verifies the next chunk, adds it to the digest, and returns its content.

@@ -37,7 +37,7 @@ fn header() -> SnapshotFileHeader {
 }
 
 fn header_len() -> usize {
-    encode_header(&header(), b"").len()
+    encode_header(&header(), b"", b"").len()
 }
 
 fn path() -> PathBuf {

@@ -70,11 +70,27 @@ impl<F: Fs> SnapshotFileWriter<F> {
         header: SnapshotFileHeader,
         roster: &[u8],
     ) -> Result<Self, SnapshotError> {
+        Self::with_fields(fs, dir, header, roster, &[])
+    }
+
+    /// Like [`SnapshotFileWriter::with_roster`], but also stores `fields` in the header, unless `roster` is empty. The file
+    /// then has format version 3.
+    ///
+    /// # Errors
+    /// As [`SnapshotFileWriter::with_roster`]. The fields count towards [`ROSTER_MAX`].
+    #[doc(hidden)]
+    pub fn with_fields(
+        fs: F,
+        dir: &Path,
+        header: SnapshotFileHeader,
+        roster: &[u8],
+        fields: &[u8],
+    ) -> Result<Self, SnapshotError> {
         let members = header.membership.voters.len();
         if members > MEMBERS_MAX {
             return Err(SnapshotError::TooManyMembers { members });
         }
-        if roster.len() > ROSTER_MAX {
+        if roster.len() + fields.len() > ROSTER_MAX {
             let path = dir.join(file_name(header.position));
             return Err(SnapshotError::Unsupported { path, what: "a configuration of more than 32 KiB" });
         }
@@ -85,7 +101,7 @@ impl<F: Fs> SnapshotFileWriter<F> {
         let digest = Box::new(blake3::Hasher::new());
         let mut writer = Self { output, position: header.position, chunk, chunks: 0, content: 0, digest };
 
-        writer.append_raw_and_digest(&encode_header(&header, roster))?;
+        writer.append_raw_and_digest(&encode_header(&header, roster, fields))?;
         Ok(writer)
     }
 

@@ -67,7 +67,8 @@ fn check_file(file: &[u8]) {
     );
     assert_eq!(id.length, file.len() as u64);
     let reader = SnapshotFileReader::open(&fs, dir(), &id).expect("the file was verified");
-    let writer = SnapshotFileWriter::with_roster(empty_disk(), dir(), header, reader.roster());
+    let writer =
+        SnapshotFileWriter::with_fields(empty_disk(), dir(), header, reader.roster(), reader.fields());
     let mut writer = writer.expect("the header was verified");
     let mut content = 0;
     for chunk in reader.content() {
@@ -233,7 +234,7 @@ fn file(content: &[u8], voters: u64, configuration: &[u8]) -> (SnapshotId, Vec<u
     let fs = empty_disk();
     let membership = StaticMembership { voters: (1..=voters).map(NodeId).collect() };
     let header = SnapshotFileHeader { position: position(), cluster: ClusterId([7; 16]), membership };
-    let mut writer = SnapshotFileWriter::with_roster(fs.clone(), dir(), header, configuration)
+    let mut writer = SnapshotFileWriter::with_fields(fs.clone(), dir(), header, configuration, b"\0")
         .expect("a disk without faults");
     writer.write(content).expect("a disk without faults");
     let id = writer.publish().expect("a disk without faults");

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use raftmap_storage::table::TableError;
 
+use super::fields::SnapshotFields;
 use super::lease_marks::LeaseMarks;
 use super::save::encode_configuration;
 use crate::kv::{ReadResult, SnapshotChunks, SnapshotImage};
@@ -71,12 +72,18 @@ impl BackupImages {
     }
 
     /// Holds `image` for a backup, and responds with its number, or with `Busy` if too many images are held.
-    pub fn hold(&mut self, requester: Requester, image: SnapshotImage, configuration: &Configuration) {
+    pub(crate) fn hold(
+        &mut self,
+        requester: Requester,
+        image: SnapshotImage,
+        configuration: &Configuration,
+        fields: SnapshotFields,
+    ) {
         let clients = &self.shared.clients;
         self.held.retain(|_, held| !held.thread.is_finished() && clients.is_connected(held.client));
 
         let body = if self.held.len() < image.copies_max(BACKUP_IMAGES_MAX) {
-            self.spawn_image_thread(requester.client, image, configuration)
+            self.spawn_image_thread(requester.client, image, configuration, fields.encode())
         } else {
             Err(Refusal::Busy)
         };
@@ -89,6 +96,7 @@ impl BackupImages {
         client: ClientId,
         image: SnapshotImage,
         configuration: &Configuration,
+        fields: Bytes,
     ) -> Result<ResponseBody, Refusal> {
         let bad_request = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
         let membership = configuration.membership();
@@ -115,7 +123,7 @@ impl BackupImages {
         self.held.insert(number, HeldBackupImage { client, part_requests, thread });
 
         let cluster = self.cluster.settle();
-        Ok(ResponseBody::Image { image: number, position, cluster, membership, configuration })
+        Ok(ResponseBody::Image { image: number, position, cluster, membership, configuration, fields })
     }
 
     /// Asks the thread of the image with this number to respond with the part at the byte `offset`. Refuses the request
@@ -315,6 +323,7 @@ mod tests {
                 Requester { client, id: 1 },
                 image.clone(),
                 &Configuration::from_bootstrap_voters(&BTreeSet::new()),
+                SnapshotFields::default(),
             );
             (client, responses.recv().unwrap().body)
         };

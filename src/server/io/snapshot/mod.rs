@@ -34,6 +34,7 @@
 //! the node writes no file.
 
 pub mod backup;
+pub(crate) mod fields;
 pub(crate) mod lease_marks;
 pub mod load;
 pub mod receive;

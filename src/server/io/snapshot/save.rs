@@ -18,6 +18,7 @@ use raftmap_storage::snapshot::{
 use raftmap_storage::table::{Table, TableDir};
 use raftmap_storage::types::{ClusterId, Position, SnapshotId};
 
+use super::fields::SnapshotFields;
 use super::tables;
 use crate::kv::{FlushKind, SnapshotImage};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
@@ -141,7 +142,13 @@ pub(crate) fn write_chunks<F: Fs>(
         what: "a configuration that cannot be written",
     })?;
 
-    let mut writer = SnapshotFileWriter::with_roster(fs.clone(), dir, header, &bytes)?;
+    let mut writer = SnapshotFileWriter::with_fields(
+        fs.clone(),
+        dir,
+        header,
+        &bytes,
+        &SnapshotFields::default().encode(),
+    )?;
     if let Some(guard) = guard {
         writer = writer.guarded(guard.clone());
     }

@@ -207,7 +207,13 @@ pub fn snapshot_with_all_pairs<F: Fs>(
 
     // Write the map's content under the header and the encoded configuration (`roster`) of the original file.
     let image = map.snapshot_image();
-    let mut writer = SnapshotWriter::with_roster(fs.clone(), dir, reader.header().clone(), reader.roster())?;
+    let mut writer = SnapshotWriter::with_fields(
+        fs.clone(),
+        dir,
+        reader.header().clone(),
+        reader.roster(),
+        reader.fields(),
+    )?;
     for chunk in image.into_chunks() {
         if is_cancelled() {
             return Ok(None);

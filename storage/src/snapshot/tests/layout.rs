@@ -59,6 +59,26 @@ fn a_snapshot_with_a_configuration_matches_the_golden_bytes() {
 }
 
 #[test]
+fn a_snapshot_with_fields_matches_the_golden_bytes() {
+    let fs = disk();
+    let create = |roster, fields| {
+        SnapshotFileWriter::with_fields(fs.clone(), Path::new(DIR), header(), roster, fields)
+    };
+    let id = create(b"roster", b"fields").unwrap().publish().unwrap();
+    let hex: String = fs.peek(&path()).unwrap()[..84].iter().map(|byte| format!("{byte:02x}")).collect();
+    let golden = concat!(
+        "52414654534e500103000000540000003412000000000000070000000000000030313233343536373839616263646566",
+        "00000000000000000600000000000000726f737465726669656c6473000000004a909d63",
+    );
+    assert_eq!(hex, golden);
+
+    let reader = SnapshotFileReader::open(&fs, Path::new(DIR), &id).unwrap();
+    assert_eq!((&reader.roster()[..], &reader.fields()[..]), (&b"roster"[..], &b"fields"[..]));
+    // Release 0.9.0 would take a longer header for damage, and not for a later format.
+    assert!(matches!(create(&[0; ROSTER_MAX], b"f").err(), Some(SnapshotError::Unsupported { .. })));
+}
+
+#[test]
 fn snapshots_with_lengths_around_chunk_boundaries_round_trip() {
     for length in [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK, 3 * CHUNK + 17] {
         let fs = disk();
