@@ -242,9 +242,8 @@ fn a_salvage_takes_the_age_from_a_backup_if_the_directory_has_lost_it() {
         std::fs::remove_file(file).unwrap();
     }
 
-    let left = |backup: &Path| {
-        restore::look(&[map.dir.clone(), backup.into()]).unwrap().ttl(b"key/0021").unwrap()
-    };
+    let left =
+        |backup: &Path| restore::look(&[map.dir.clone(), backup.into()]).unwrap().ttl(b"key/0021").unwrap();
     let (of_older, as_taken) = (left(&older), left(&map.backup));
     assert!(of_older + HOUR / 2 < as_taken, "{of_older:?} and {as_taken:?}");
 }

@@ -24,6 +24,13 @@ fn client_of_cluster_1() -> ClientMachine {
     machine
 }
 
+/// B reports cluster 2, which was restored from cluster 1.
+fn meet_restore_of_cluster_1(machine: &mut ClientMachine) {
+    let history = ServerHistory { restored_from: Some(cluster_id(1)), ..ServerHistory::default() };
+    machine.on_server_history(B, history);
+    machine.on_server_cluster_info(ms(10), B, server_of_cluster(2, 1));
+}
+
 /// Whether the server's connection is kept.
 fn accepts_server(machine: &mut ClientMachine, at: u64, server: ServerId, info: ServerClusterInfo) -> bool {
     machine.on_server_cluster_info(ms(at), server, info);
@@ -107,7 +114,7 @@ fn a_client_stays_with_its_cluster_beside_a_stray_restore_of_another() {
 #[test]
 fn a_client_switches_to_a_later_restore_epoch_at_once_and_never_to_an_earlier_epoch() {
     let mut machine = client_of_cluster_1();
-    machine.on_server_cluster_info(ms(10), B, server_of_cluster(2, 1));
+    meet_restore_of_cluster_1(&mut machine);
     assert_eq!(machine.take_outputs(), [ClientAction::Disconnect(A)]);
     machine.on_link_down(ms(20), B);
     [B, C].into_iter().for_each(|server| machine.on_connect_failed(ms(30), server, "silent".into()));
@@ -126,7 +133,7 @@ fn a_cluster_change_fails_the_calls_in_flight_and_new_writes_open_a_new_session(
         start_len_read(&mut machine, 7, Reads::Newest),
     );
     machine.take_outputs();
-    machine.on_server_cluster_info(ms(10), B, server_of_cluster(2, 1));
+    meet_restore_of_cluster_1(&mut machine);
     let (write, read) = (
         ClientAction::Finish(write, CallOutcome::Expired),
         ClientAction::Finish(read, CallOutcome::ClusterChanged),
@@ -155,7 +162,7 @@ fn an_unsent_call_survives_a_cluster_change_unless_it_depends_on_the_old_cluster
         machine.start_transaction(ms(6), ms(1_000), Transaction::new().when(Condition::at("k", 9)));
     let close = machine.close_session(ms(6), ms(1_000));
     machine.take_outputs();
-    machine.on_server_cluster_info(ms(10), B, server_of_cluster(2, 1));
+    meet_restore_of_cluster_1(&mut machine);
     let mut outputs = machine.take_outputs();
     assert!(
         matches!(outputs.pop(), Some(ClientAction::Send(B, Request { body: RequestBody::Open, .. }))),

@@ -104,7 +104,9 @@ def test_a_released_moving_window_opens_again_by_the_time_of_its_oldest_hit(stor
 
 
 @pytest.mark.parametrize("release", ["v0_8", "v0_9"])
-def test_a_tagged_long_key_is_found_by_a_pattern_and_cleared_with_its_cache(release: str, tmp_path: Path) -> None:
+def test_a_tagged_long_key_is_found_by_a_pattern_and_cleared_with_its_cache(
+    release: str, tmp_path: Path
+) -> None:
     archive = FIXTURES / release / "frameworks.tar"
     with django_on(unpack(archive, tmp_path)):
         assert cache.delete_pattern("long-*") == 1 and cache.get(LONG_KEY) is None
@@ -162,17 +164,39 @@ def test_each_cache_finds_its_old_entries_and_a_full_map_gives_up_only_pages(tmp
         assert not raw
 
 
-def test_a_map_that_is_full_of_logins_serves_them_until_its_quota_lets_them_move(tmp_path: Path) -> None:
+def test_a_map_that_is_full_of_logins_names_the_quota_that_lets_them_move(tmp_path: Path) -> None:
     path, logins = tmp_path / "map", {f"django.contrib.sessions.cache{it:032}": SESSION for it in range(400)}
     with raftmap.open(path, values="bytes") as raw, django_on(path):
         raw.update({f"django/shop:1:{key}": pickle.dumps(SESSION, protocol=5) for key in logins}, ttl=CENTURY)
         set_quota(path, raw.quota().used + 1000)
-        assert cache.get_many(logins) == logins and cache.delete(logins.popitem()[0])
 
-        with pytest.raises(raftmap.Full, match="needs a quota of") as raised:
-            cache.keys("*")
-        set_quota(path, int(re.findall(r"\d+", str(raised.value))[0]))
-        assert sorted(cache.keys("*")) == list(logins) and not raw
+        for _ in range(2):
+            with pytest.raises(raftmap.Full, match="needs a quota of") as raised:
+                cache.get_many(logins)
+        set_quota(path, int(re.findall(r"(\d+) bytes", str(raised.value))[0]))
+        assert cache.get_many(logins) == logins and not raw
+
+
+@with_old_keys
+def test_a_read_only_backend_asks_for_the_move_instead_of_missing_old_entries(
+    stored: Path, tmp_path: Path
+) -> None:
+    settings = {"KEY_PREFIX": "shop", "OPTIONS": {"read_only": True}}
+    with django_on(stored), raftmap.open(tmp_path / "new"):
+        assert Cache(tmp_path / "new", settings).get("hits") is None
+
+        reader = Cache(stored, settings)
+        with pytest.raises(raftmap.ReadOnly, match="one call without read_only"):
+            reader.get("hits")
+        assert cache.get("hits") == reader.get("hits") == 41
+
+
+@pytest.mark.parametrize("layout", [b"2 announced", b"2 moving"])
+@with_old_keys
+def test_a_move_that_the_last_release_has_begun_goes_on(stored: Path, layout: bytes) -> None:
+    with django_on(stored):
+        cache._location.map("bytes")["layout"] = layout
+        assert cache.get_many(VALUES) == VALUES
 
 
 @with_old_keys

@@ -6,8 +6,8 @@
 //! key, and the one inserted at index 5,000 would replace it. The fencing tokens of locks are log indexes too, and
 //! would repeat.
 //!
-//! The state machine cannot choose other keys to avoid this, because members of earlier releases must compute the same
-//! keys from the same log. A log index cannot be skipped either. So the import writes one *no-op entry*, a write that
+//! The state machine cannot choose other keys to avoid this, because a stored log must always give the same
+//! keys. A log index cannot be skipped either. So the import writes one *no-op entry*, a write that
 //! changes nothing, for each missing index: 4,900 in the example. `--max-advance` limits their number, which is called
 //! the *allowance*.
 
