@@ -15,6 +15,8 @@ const CALL_DEADLINE: Duration = Duration::from_secs(1);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Between two writes: all nodes share one machine.
 const PAUSE: Duration = Duration::from_millis(20);
+/// After a failure. A client of the minority is refused at once, and each new attempt costs handshakes.
+const BACKOFF: Duration = Duration::from_secs(1);
 /// Each write also stores so many bytes, so that a member that is away soon needs a snapshot.
 const FILLER_BYTES: usize = 30 << 10;
 
@@ -59,7 +61,7 @@ fn write_until_end(map: &Map, state: &Mutex<State>) {
             Err(error) if error.is_in_doubt() => '?',
             Err(_) => '-',
         };
-        thread::sleep(PAUSE);
+        thread::sleep(if sign == '+' { PAUSE } else { BACKOFF });
 
         let mut state = state.lock().unwrap();
         state.outcomes.push(sign);

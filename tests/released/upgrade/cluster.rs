@@ -88,12 +88,14 @@ impl Upgrade {
     /// Waits until each client of `build` has had many more writes acknowledged.
     pub(super) async fn wait_for_progress(&mut self, build: Build) {
         let before = self.acknowledged(build);
-        let has_progressed = async || {
-            let now = self.acknowledged(build);
-            let is_enough = now.iter().zip(&before).all(|(now, before)| *now >= before + PROGRESS_WRITES);
-            if is_enough { Ok(()) } else { Err(now) }
-        };
-        eventually(&format!("the clients of {build:?} to go on from {before:?}"), has_progressed).await;
+        for more in 1..=PROGRESS_WRITES {
+            let has_progressed = async || {
+                let now = self.acknowledged(build);
+                let is_enough = now.iter().zip(&before).all(|(now, before)| *now >= before + more);
+                if is_enough { Ok(()) } else { Err(now) }
+            };
+            eventually(&format!("the clients of {build:?} to go on from {before:?}"), has_progressed).await;
+        }
     }
 
     /// Ends the load, and checks the map. All members must run this build.
