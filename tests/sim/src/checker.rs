@@ -9,7 +9,7 @@ use std::time::Duration;
 use raftmap::raft::entry::{EntryKind, entry_kind};
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::{Append, AppendOutcome, Incarnation, MessageBody, Outbound, RoleKind, SoftState};
-use raftmap::storage::types::{Batch, Index, NodeId, SnapshotId, Term, frame_len};
+use raftmap::storage::types::{Batch, Index, NodeId, Position, SnapshotId, Term, frame_len};
 use raftmap::wire::client::{Response, ResponseBody};
 
 use crate::atlas::DiskDamage;
@@ -71,11 +71,36 @@ impl InvariantChecker {
             let most = self.configurations_written.entry(entry.position.index).or_default();
             *most = bytes.max(*most);
         }
-        node.shadow.submit(number, batch).map_err(|error| format!("{id} {error}"))?;
-        if let Some(last) = batch.truncate.filter(|_| node.process.as_ref().is_some_and(|it| it.is_alone())) {
+        if let Some(last) = retracted_to(node, batch) {
+            self.check_retraction(node, last.index)?;
             self.entries.forget_retracted(last);
         }
+        node.shadow.submit(number, batch).map_err(|error| format!("{id} {error}"))?;
         self.entries.check_log_matching(id, &node.shadow.log, &batch.entries)
+    }
+
+    /// Checks the one exception to Leader Append-Only (Raft paper, Figure 3). A sole member may take back its entries after `last` if
+    /// a read of a table has kept it from applying them, and none was applied or acknowledged.
+    fn check_retraction(&self, node: &mut SimNode, last: Index) -> CheckResult {
+        let id = node.id();
+        let Some(process) = &mut node.process else { return Ok(()) };
+        let has_failed_to_apply = std::mem::take(&mut process.has_failed_to_apply);
+
+        // Each entry that was ever applied or acknowledged is among the committed ones.
+        let kept = process.replica.map().applied_index().max(Index(self.committed.len() as u64));
+        let is_own = node.shadow.log.term_at(last.next()) == Some(process.replica.soft_state().term);
+        let wrong = if !process.is_alone() {
+            "it has other members"
+        } else if !has_failed_to_apply {
+            "no read of a table has failed"
+        } else if last < kept {
+            "some were applied or acknowledged"
+        } else if !is_own {
+            "an earlier run has written some"
+        } else {
+            return Ok(());
+        };
+        Err(format!("{id} takes back the entries after {last}, although {wrong}"))
     }
 
     /// Forgets the terms after `term`, the one in which a sole voter has restarted.
@@ -231,7 +256,7 @@ impl InvariantChecker {
             true => status.committed.min(node.shadow.log.last()),
             false => status.committed,
         };
-        // A sole member takes back the entries that it cannot apply, as after a failed read of a table.
+        // A sole member's entry is final only once it is applied: see `check_retraction`.
         let committed =
             if process.is_alone() { committed.min(applied.max(process.committed)) } else { committed };
         let mut index = process.committed.max(Index(node.shadow.log.base.index.0.min(status.committed.0)));
@@ -382,6 +407,15 @@ impl InvariantChecker {
             Err(format!("entry {index} {mark:?} is on {holders} sound disks at the end"))
         })
     }
+}
+
+/// The last entry that stays, if the `batch` removes entries that the node has appended as the leader of its present term. The
+/// node's shadow log does not have the batch yet.
+pub fn retracted_to(node: &SimNode, batch: &Batch) -> Option<Position> {
+    let (last, state) = (batch.truncate?, node.process.as_ref()?.replica.soft_state());
+    let log = &node.shadow.log;
+    let removes_own_entry = last.index < log.last() && log.term_at(log.last()) == Some(state.term);
+    (state.role == RoleKind::Leader && removes_own_entry).then_some(last)
 }
 
 /// The index of a node's current snapshot: the running process's, or else the shadow log's.

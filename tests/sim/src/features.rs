@@ -59,6 +59,8 @@ pub enum Feature {
     PackedGets,
     /// The nodes begin on the logs that a cluster of version 1 to 5 has left.
     OldLogs,
+    /// Bits also flip in the tables of a node without other members, which nobody can repair.
+    DamagedAlone,
 }
 
 /// A feature, the range of seeds in which it occurs, and which seeds of that range have it.
@@ -96,6 +98,7 @@ const TABLE: &[Row] = &[
     (Feature::ResidentCopies,  430_000_000_001..=LAST, |seed| seed % 3 != 0),
     (Feature::PackedGets,      430_000_000_001..=LAST, |_| true),
     (Feature::OldLogs,         440_000_000_001..=LAST, |seed| matches!(seed % 16, 2 | 3 | 9 | 10)),
+    (Feature::DamagedAlone,    450_000_000_001..=LAST, |seed| seed % 8 == 3),
 ];
 
 fn has_operator(seed: u64) -> bool {
@@ -241,6 +244,7 @@ impl Setup {
 
         features.set(Feature::Tables, self.tables.is_some());
         features.set(Feature::DamagedTables, self.damages_tables());
+        features.set(Feature::DamagedAlone, self.damages_sole_members());
         features.set(Feature::TightDisks, self.tight_disks.is_some());
         features.set(Feature::Packs, self.pack_delay.is_some());
         features.set(Feature::NoLead, self.no_lead_bits != 0);

@@ -256,6 +256,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a snapshot was requested for an empty member",
     "a snapshot was sent for a repair",
     "a snapshot was taken for a member that waits for one",
+    "a sole member took back entries beside a flipped bit",
     "a spare segment of an earlier run was reused",
     "a spare segment was retried after a full disk",
     "a stale directory caught up",

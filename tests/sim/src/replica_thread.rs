@@ -131,11 +131,12 @@ impl World {
         let awaited_repair = process.replica.tables().awaits_repair();
         let disk_before = process.replica.disk().lasting_state();
         let was_alone = process.is_alone();
+        let knew_of_damage = process.suspects_table();
         let mut buffer = std::mem::take(&mut self.effect_buffer);
         let ReplicaRun { ticks, outcome } = self.advance_replica(node_index, &mut buffer);
         self.check_wait_for_repair(node_index, &buffer, awaited_repair);
         self.allow_handover_for_space(node_index, &buffer, disk_before);
-        self.check_use_of_tables(node_index, was_alone);
+        self.check_use_of_tables(node_index, was_alone, knew_of_damage);
         self.check_time_of_leader(node_index);
 
         self.apply_effects(node_index, &mut buffer);

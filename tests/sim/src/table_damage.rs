@@ -2,6 +2,9 @@
 //!
 //! The damage stays for as long as the members can repair it: while a voter with intact tables can catch up from the logs of the
 //! others. No cluster can repair more, so then the bits are restored, as after a transient fault in the path to the disk.
+//!
+//! Nobody can repair a sole member, which must go on beside its damage. There the bits stay flipped for a few faults, so also across
+//! crashes.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,6 +14,9 @@ use raftmap::storage::types::Index;
 use crate::lifecycle::Crash;
 use crate::node::SimNode;
 use crate::world::{Event, World};
+
+/// The share of the scheduled faults that a sole member's damage outlasts, in thousandths.
+const SOLE_MEMBERS_DAMAGE_STAYS: u64 = 700;
 
 /// A table file with a flipped bit. Tables never change, so the file's bytes identify it in any copy of its directory.
 #[derive(Debug)]
@@ -59,17 +65,21 @@ impl DamagedTables {
 impl World {
     /// Sometimes flips a bit in a table of one or two nodes. Runs with every scheduled fault.
     pub fn maybe_damage_tables(&mut self) {
-        self.undo_unrepairable_table_damage();
+        let damages_sole_members = self.setup.damages_sole_members();
+        let is_sole_voter = damages_sole_members && self.voters().count() == 1;
+        if !is_sole_voter || !self.rngs.tables.chance_per_mille(SOLE_MEMBERS_DAMAGE_STAYS) {
+            self.undo_unrepairable_table_damage();
+        }
+
         let rotting = self.setup.tables.map_or(0, |faults| faults.damaged);
         if rotting == 0 || !self.rngs.tables.chance_per_mille(rotting) {
             return;
         }
         let mut victims = self.rngs.tables.permutation(self.nodes.len());
         victims.splice(0..0, self.leader().filter(|_| self.rngs.tables.below(3) == 0));
-        // A sole member takes back committed entries that meet damage, which the checker does not model.
         victims.retain(|at| {
-            let process = self.nodes[*at].process.as_ref();
-            process.is_some_and(|process| process.replica.map().has_tables() && !process.is_alone())
+            let Some(process) = &self.nodes[*at].process else { return false };
+            process.replica.map().has_tables() && (damages_sole_members || !process.is_alone())
         });
         victims.truncate(self.rngs.tables.pick(&[1, 1, 1, 2]));
         victims.into_iter().for_each(|at| self.flip_table_bit(at));
@@ -160,9 +170,21 @@ impl World {
     /// Whether a damaged table explains a stop. Only a node without another voter, or below cluster version 4, stops for damage.
     pub fn table_damage_explains_stop(&self, node_index: usize, why: &str) -> bool {
         let node = &self.nodes[node_index];
+        if why.contains("a write in the log needs that block") {
+            return self.damaged_tables.affects(node) && has_unapplied_entry_that_must_stay(node);
+        }
         node.may_have_damaged_tables
             && why.contains("/table-")
             && (why.contains("no other voter can repair this node")
                 || why.contains("a repair needs cluster version 4"))
     }
+}
+
+/// Whether a sole member may not take its unapplied entries back: they begin with one of an earlier term, which may have been
+/// acknowledged, or they have a configuration.
+fn has_unapplied_entry_that_must_stay(node: &SimNode) -> bool {
+    let Some(process) = &node.process else { return false };
+    let (raft, applied) = (process.replica.raft(), process.replica.map().applied_index());
+    let is_of_earlier_term = node.shadow.log.term_at(applied.next()) < Some(raft.status().term);
+    is_of_earlier_term || raft.configuration_at(applied) != Some(raft.configuration())
 }

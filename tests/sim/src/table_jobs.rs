@@ -210,6 +210,12 @@ impl World {
             // A failure is delivered at once, before the node's failure allowance ends.
             Some(failed @ ReplicaInput::Failed(_)) => return self.push_input(node_index, failed),
             Some(input) => {
+                if let ReplicaInput::Tables(TableEvent::Applied(result)) = &input
+                    && let Some(process) = &mut self.nodes[node_index].process
+                {
+                    process.has_failed_to_apply = result.is_err();
+                }
+
                 let mut time = self.draw_sync_duration(node_index) * u32::from(has_changed_files);
                 // The load of a resident copy may outlast several flushes and merges.
                 if matches!(input, ReplicaInput::Tables(TableEvent::CopyLoaded(_))) {

@@ -56,6 +56,11 @@ impl Setup {
         self.tables.is_some_and(|faults| faults.damaged > 0)
     }
 
+    /// Whether bits also flip in the tables of a node that has no other member.
+    pub fn damages_sole_members(&self) -> bool {
+        Feature::DamagedAlone.is_in(self.seed) && self.damages_tables()
+    }
+
     /// Gives a world with an operator maps that outgrow memory.
     #[must_use]
     pub fn with_tables_for_operator(self) -> Self {
@@ -183,9 +188,10 @@ impl SimNode {
         .ok()
     }
 
-    /// Checks that the replica's task made no call on a table file, unless it has tried the page cache without peers. Only the replica has run since the disk's trace began.
-    pub fn check_replica_left_tables_alone(&self, was_alone: bool) {
-        if was_alone && self.has_page_cache {
+    /// Checks that the replica's task made no call on a table file, unless it has no peers, and has tried the page cache or has
+    /// tried entries beside a damaged table. Only the replica has run since the disk's trace began.
+    pub fn check_replica_left_tables_alone(&self, was_alone: bool, knows_of_damage: bool) {
+        if was_alone && (self.has_page_cache || knows_of_damage) {
             return;
         }
         let call = self.disk.trace().into_iter().find(|step| table_name_of(&step.path).is_some());

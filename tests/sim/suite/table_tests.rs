@@ -49,6 +49,23 @@ fn worlds_with_tables_keep_all_invariants_when_maps_outgrow_memory() {
     assert!(tally.worlds < TABLE_WORLDS || missed.is_empty(), "never met: {missed:?}");
 }
 
+/// Nobody repairs the node. It refuses the calls that need a damaged block, and takes back only the entries that met one first.
+#[test]
+fn a_sole_member_with_damaged_tables_loses_no_acknowledged_write() {
+    const WORLDS: u64 = 16;
+    let setup = |nth: u64| {
+        let seeds = (Feature::DamagedAlone.first_seed()..).filter(|seed| Feature::DamagedAlone.is_in(*seed));
+        let stays_alone = |setup: &Setup| setup.nodes == 1 && !setup.faults.membership_changes;
+        let suits = |setup: &Setup| stays_alone(setup) && setup.damages_sole_members();
+        seeds.map(Setup::draw).filter(suits).nth(nth as usize).unwrap()
+    };
+    let tally = run_seeds("a_sole_member_with_damaged_tables_loses_no_acknowledged_write", WORLDS, setup);
+    tally.print();
+    let usual = ["a cold read hit a damaged table", "a sole member took back entries beside a flipped bit"];
+    let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
+    assert!(tally.worlds < WORLDS || missed.is_empty(), "never met: {missed:?}");
+}
+
 /// Copies are loaded beside writes, flushes and merges, and are dropped when their maps grow. Clients pack their gets.
 #[test]
 fn a_resident_copy_always_equals_its_tables_and_packed_gets_are_linearizable() {

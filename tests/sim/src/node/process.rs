@@ -117,12 +117,19 @@ pub struct SimProcess {
     /// In worlds with an operator: whether this process must or may be fenced, which means stopped for running on a
     /// stale directory.
     pub fencing: FencingState,
+    /// Whether the latest job that applied entries has failed, and no entries have been taken back since.
+    pub has_failed_to_apply: bool,
 }
 
 impl SimProcess {
     /// Returns whether this node's newest configuration has a single member.
     pub fn is_alone(&self) -> bool {
         self.replica.raft().configuration().members_and_leaving_voters().count() == 1
+    }
+
+    /// Returns whether the replica has found a table of its map damaged, in this run or an earlier one.
+    pub fn suspects_table(&self) -> bool {
+        self.replica.tables().suspect_table(self.replica.map()).is_some()
     }
 
     /// Saves the heartbeat confirmations of the last term that this process led, once that term has ended.

@@ -117,6 +117,7 @@ impl SimNode {
             is_standalone: self.is_standalone,
             is_dismissed: false,
             fencing: FencingState::default(),
+            has_failed_to_apply: false,
             regressions_reported: 0,
             regressions_by_peer: BTreeMap::new(),
         }

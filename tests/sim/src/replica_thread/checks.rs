@@ -66,8 +66,8 @@ impl World {
     }
 
     /// Checks that the replica has left all calls on tables to other threads, and notes whether its quota follows the disk.
-    /// `was_alone` says whether the node was the only member before this run.
-    pub(super) fn check_use_of_tables(&mut self, node_index: usize, was_alone: bool) {
+    /// `was_alone` says whether the node was the only member before this run, and `knew_of_damage` whether it knew of a damaged table.
+    pub(super) fn check_use_of_tables(&mut self, node_index: usize, was_alone: bool, knew_of_damage: bool) {
         if self.setup.tables.is_none() {
             return;
         }
@@ -77,7 +77,8 @@ impl World {
         let is_alone = process.is_alone();
         self.checker.has_quota_by_disk |=
             is_alone || matches!(process.replica.quota().set_by, Some(QuotaSource::Disk { .. }));
-        node.check_replica_left_tables_alone(was_alone || is_alone);
+        let knows_of_damage = knew_of_damage || process.suspects_table();
+        node.check_replica_left_tables_alone(was_alone || is_alone, knows_of_damage);
 
         let replica = &process.replica;
         let has_outgrown_memory = replica.map().footprint() > replica.tables().sizes().map_bytes;

@@ -94,6 +94,10 @@ impl World {
             if let Some(model) = &mut self.model {
                 model.record_written(&batch.entries);
             }
+            let node = &self.nodes[node_index];
+            if crate::checker::retracted_to(node, &batch).is_some() && self.damaged_tables.affects(node) {
+                self.trace.sometimes("a sole member took back entries beside a flipped bit");
+            }
             let checked = self.checker.check_submitted_batch(&mut self.nodes[node_index], number.0, &batch);
             self.expect_check(checked);
         }
