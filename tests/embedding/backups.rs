@@ -229,15 +229,23 @@ fn older_among_unknown_fields(offset_ms: u64) -> Vec<u8> {
     [&b"\x03\x00\x01?\x01\x0a\x01\xfd"[..], &doubled.to_le_bytes(), b"\x09\x05later"].concat()
 }
 
-fn now_ms() -> u64 {
-    std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
+/// Backs up a new map with the keys `day` and `hour`, which have such TTLs. Returns the clock offset in the file's header,
+/// which is about the present Unix time in milliseconds.
+fn back_up_ttls(file: &Path) -> u64 {
+    let map = Map::open(file.with_extension("map")).unwrap();
+    map.put_for("day", "", 24 * HOUR).unwrap();
+    map.put_for("hour", "", HOUR).unwrap();
+    map.backup(file).unwrap();
+
+    let fields = backup::VerifiedBackup::open(file, drop).unwrap().file().fields().clone();
+    u64::from_le_bytes(fields.strip_prefix(b"\x01\x01\x0a\x01\xfd").unwrap().try_into().unwrap()) / 2
 }
 
 #[test]
 fn a_salvage_takes_the_age_from_a_backup_if_the_directory_has_lost_it() {
     let (map, home) = (support::RottingMap::create(), tempfile::tempdir().unwrap());
-    let older =
-        with_header_fields(&map.backup, &home.path().join("older"), &older_among_unknown_fields(now_ms()));
+    let fields = older_among_unknown_fields(back_up_ttls(&home.path().join("backup")));
+    let older = with_header_fields(&map.backup, &home.path().join("older"), &fields);
     for file in [&map.files("snap-")[0], &map.dir.join("CLOCK")] {
         std::fs::remove_file(file).unwrap();
     }
@@ -251,18 +259,12 @@ fn a_salvage_takes_the_age_from_a_backup_if_the_directory_has_lost_it() {
 #[test]
 fn a_backup_is_dated_by_its_header_beside_unknown_fields_and_despite_damage() {
     let home = tempfile::tempdir().unwrap();
-    let (map, file) = (Map::open(home.path().join("map")).unwrap(), home.path().join("backup"));
-    map.put_for("day", "", 24 * HOUR).unwrap();
-    map.put_for("hour", "", HOUR).unwrap();
-    map.backup(&file).unwrap();
-
-    let taken = backup::VerifiedBackup::open(&file, drop).unwrap().file().fields().clone();
-    let doubled = taken.strip_prefix(b"\x01\x01\x0a\x01\xfd").unwrap().try_into().unwrap();
-    let fields = older_among_unknown_fields(u64::from_le_bytes(doubled) / 2);
-    let later = with_header_fields(&file, &home.path().join("later"), &fields);
+    let file = home.path().join("backup");
+    let offset_ms = back_up_ttls(&file);
+    let later = with_header_fields(&file, &home.path().join("later"), &older_among_unknown_fields(offset_ms));
 
     let mut exported = Vec::new();
-    let visited = backup::VerifiedBackup::open(&later, drop).unwrap().for_each(now_ms(), |pair, ttl| {
+    let visited = backup::VerifiedBackup::open(&later, drop).unwrap().for_each(offset_ms, |pair, ttl| {
         exported.extend(ttl.map(|_| pair.key.to_vec()));
         Ok::<_, ()>(())
     });
