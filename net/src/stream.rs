@@ -40,6 +40,8 @@ pub(crate) enum CloseCode {
     Done = 6,
     /// A client began a request, and does not send the rest fast enough.
     SlowSender = 7,
+    /// A peer's hello is of another protocol.
+    OtherProtocol = 8,
 }
 
 /// Byte limit of a close reason: enough for all of raftmap's reasons, and too small for a peer to flood the log.
@@ -63,6 +65,13 @@ pub(crate) fn close(connection: &quinn::Connection, code: CloseCode, reason: &st
 pub(crate) fn was_replaced(connection: &quinn::Connection) -> bool {
     let Some(ConnectionError::ApplicationClosed(close)) = connection.close_reason() else { return false };
     close.error_code == VarInt::from_u32(CloseCode::Replaced as u32)
+}
+
+/// Returns the other side's reason, if it has closed the connection because the two nodes have different protocols.
+pub(crate) fn refusal_of_protocol(connection: &quinn::Connection) -> Option<String> {
+    let ConnectionError::ApplicationClosed(close) = connection.close_reason()? else { return None };
+    let is_refusal = close.error_code == VarInt::from_u32(CloseCode::OtherProtocol as u32);
+    is_refusal.then(|| format_close_reason(&close.reason))
 }
 
 /// Formats a close reason received from the other side, escaped and truncated.

@@ -18,7 +18,6 @@
 //!   their own.
 //! - If a server's CA is unknown, the error names the server's cluster, so that an operator can find the mistake.
 
-use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,38 +59,21 @@ const TLS_ALERT_ERROR_CODES: Range<u64> = 0x100..0x200;
 pub(crate) enum Alpn {
     /// Node to node.
     Peer,
-    /// Node to node, in a protocol that this node does not speak. It is negotiated only so that the connection can be
-    /// closed with a reason: a failed negotiation would tell the other node nothing but the number of a TLS alert.
-    ObsoletePeer,
     /// Client (or node as a client) to node.
     Client,
 }
 
 impl Alpn {
     /// All protocols, in the order in which a server prefers them.
-    const ALL: [Alpn; 3] = [Alpn::Peer, Alpn::ObsoletePeer, Alpn::Client];
+    const ALL: [Alpn; 2] = [Alpn::Peer, Alpn::Client];
 
-    /// Returns the protocol's identifier in the handshake.
-    fn name(self) -> &'static [u8] {
+    /// Returns the protocol's identifiers in the handshake, in order of preference. Versions are told apart by their
+    /// hellos, because a failed negotiation would tell the other side nothing but the number of a TLS alert.
+    fn names(self) -> Vec<Vec<u8>> {
         match self {
-            Alpn::Peer => b"raftmap-peer/2",
-            Alpn::ObsoletePeer => b"raftmap-peer/1",
-            Alpn::Client => b"raftmap-client/1",
+            Alpn::Peer => vec![b"raftmap-peer/2".into(), b"raftmap-peer/1".into()],
+            Alpn::Client => vec![b"raftmap-client/1".into()],
         }
-    }
-
-    /// Returns the identifiers that a side offers when it dials with this protocol, in order of preference.
-    fn offered(self) -> Vec<Vec<u8>> {
-        match self {
-            Alpn::Peer => vec![self.name().to_vec(), Alpn::ObsoletePeer.name().to_vec()],
-            Alpn::ObsoletePeer | Alpn::Client => vec![self.name().to_vec()],
-        }
-    }
-}
-
-impl fmt::Display for Alpn {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.name().escape_ascii().fmt(f)
     }
 }
 
@@ -185,7 +167,7 @@ pub(crate) fn require_node(certified: &CertifiedPeer, wanted: Option<u64>) -> Re
 fn negotiated_alpn(connection: &quinn::Connection) -> Option<Alpn> {
     let data = connection.handshake_data()?.downcast::<HandshakeData>().ok()?;
     let name = data.protocol?;
-    Alpn::ALL.into_iter().find(|alpn| alpn.name() == name)
+    Alpn::ALL.into_iter().find(|alpn| alpn.names().contains(&name))
 }
 
 /// Returns the server configuration, which serves peers and clients on one port. `local` says whether that port is on a
@@ -317,7 +299,7 @@ fn rustls_server(identity: &Identity) -> Result<rustls::ServerConfig, TlsError> 
         .with_protocol_versions(&[&version::TLS13])?
         .with_client_cert_verifier(verifier)
         .with_single_cert(identity.chain(), identity.key())?;
-    config.alpn_protocols = Alpn::ALL.map(|alpn| alpn.name().to_vec()).to_vec();
+    config.alpn_protocols = Alpn::ALL.map(Alpn::names).concat();
 
     // No session resumption, and therefore no 0-RTT data that could be replayed.
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -337,7 +319,7 @@ fn rustls_client(identity: &Identity, alpn: Alpn) -> Result<rustls::ClientConfig
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(ClusterVerifier(verifier)))
         .with_client_auth_cert(identity.chain(), identity.key())?;
-    config.alpn_protocols = alpn.offered();
+    config.alpn_protocols = alpn.names();
 
     // No session resumption, and therefore no 0-RTT data that could be replayed.
     config.resumption = Resumption::disabled();

@@ -34,11 +34,12 @@ use serde_json::{Value, json};
 use crate::wire::addresses::WrongAddress;
 use crate::wire::client::{Metrics, NodeStatus};
 use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterUuid};
+pub use crate::wire::members::CLUSTER_VERSION;
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members, NodeInfo};
 use crate::wire::quota::QuotaSource;
 use crate::wire::report::NodeReport;
 use crate::wire::roster::ListMismatch;
-pub use crate::wire::software::LoadedAuthorities;
+pub use crate::wire::software::{AuthorityId, LoadedAuthorities};
 
 /// What one server has reported, or why it has not.
 #[derive(Debug)]
@@ -220,13 +221,6 @@ pub fn newest_members(rows: &[NodeStatusRow]) -> &Members {
     known.max_by_key(rank).map_or(&EMPTY, |row| &row.members)
 }
 
-/// Returns the cluster version according to the node that has reported `members`. If its metrics have not arrived,
-/// its level stands in.
-pub fn cluster_version(rows: &[NodeStatusRow], members: &Members) -> u64 {
-    let row = rows.iter().find(|row| row.members == *members);
-    row.and_then(|row| row.counters.get("raft_cluster_version")).copied().unwrap_or(members.level.into())
-}
-
 /// Returns the row of `member`, if the member has answered. A node that runs under the member's id from another data
 /// directory does not count.
 pub fn row_of_member<'a>(rows: &'a [NodeStatusRow], member: &MemberStatus) -> Option<&'a NodeStatusRow> {
@@ -377,7 +371,7 @@ pub fn status_json(rows: &[NodeStatusRow]) -> Value {
         "leader": leader.map(|node| node.id.0),
         "nodes": nodes,
         "level": level,
-        "cluster_version": level.map(|_| cluster_version(rows, members)),
+        "cluster_version": level.map(|_| CLUSTER_VERSION),
         "version_held_by": [],
         "voters": level.map(|_| members.voters()),
         "tolerates": members.tolerates,

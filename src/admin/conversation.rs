@@ -17,6 +17,7 @@ use crate::clerk::machine::servers::ConnectFailureKind;
 use crate::wire::WireError;
 use crate::wire::client::{Request, RequestBody, Response, ResponseBody};
 use crate::wire::members::Address;
+use crate::wire::protocol::OTHER_PROTOCOL;
 
 /// The number of refused handshakes after which the refusal counts as final. One refusal proves little, because a busy
 /// server also aborts a handshake that takes too long.
@@ -67,8 +68,9 @@ impl AdminConnection {
                 Err(failure) => failure,
             };
 
-            let may_retry =
-                failure.cause == ConnectFailureKind::Refusal && handshakes < HANDSHAKE_ATTEMPTS_MAX;
+            let may_retry = failure.cause == ConnectFailureKind::Refusal
+                && !failure.why.contains(OTHER_PROTOCOL)
+                && handshakes < HANDSHAKE_ATTEMPTS_MAX;
             if !may_retry {
                 return Err(Error::Unreachable { server, why: failure.why });
             }

@@ -24,13 +24,13 @@
 //! - A tag keeps its type, its meaning and its default for ever. The tag of a deleted field is not used again.
 //! - A new field has a default, and a reader that ignores the field must still act correctly. If it cannot, raise the version
 //!   of the format around the fields.
-//! - Use [`encode`] and [`decode`], or `#[serde(with = "crate::codec::fields")]` inside another message. Decode such a message
+//! - Use [`encode`] and [`decode`], or the module `wire::tagged` for a struct inside another message. Decode such a message
 //!   with [`decode_without_canonical_check`], because a skipped field cannot be encoded again.
 //! - So two readers may see different values in the same bytes. Never use tagged fields in a log entry.
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{CodecError, MESSAGE_BYTES_MAX, decode_without_canonical_check, deserialize_at_most, octets};
 
@@ -179,10 +179,7 @@ pub(crate) fn decode<T: Tagged>(bytes: &[u8], limit: usize) -> Result<T, CodecEr
     T::from_fields(&super::decode(bytes, limit)?)
 }
 
-pub(crate) fn serialize<T: Tagged, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
-    value.to_fields().map_err(serde::ser::Error::custom)?.serialize(serializer)
-}
-
+/// Decodes tagged fields inside another message.
 pub(crate) fn deserialize<'de, T: Tagged, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
     T::from_fields(&Fields::deserialize(deserializer)?).map_err(serde::de::Error::custom)
 }
@@ -213,10 +210,14 @@ mod tests {
     }
 
     tagged_fields!(Envelope {
-        #[serde(with = "crate::codec::fields")]
+        #[serde(serialize_with = "serialize", deserialize_with = "deserialize")]
         1 => greeting: Greeting,
         2 => hops: u8 = 9,
     });
+
+    fn serialize<T: Tagged, S: serde::Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+        value.to_fields().map_err(serde::ser::Error::custom)?.serialize(serializer)
+    }
 
     fn greeting(port: Option<u16>) -> Greeting {
         Greeting { node: 7, name: "ab".into(), port }

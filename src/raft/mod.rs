@@ -96,7 +96,6 @@ pub use self::history::leaderships::{LEADERSHIPS_MAX, Leadership, Leaderships, S
 pub use self::log::TrailingLogLimits;
 use self::membership::configuration;
 pub use self::membership::configuration::Incarnation;
-pub use self::membership::version::Version;
 pub use self::message::{Append, AppendOutcome, Message, MessageBody, Outbound};
 pub use self::queries::EntryLookup;
 pub use self::ready::{

@@ -34,8 +34,8 @@ use crate::raft::{BatchNumber, Incarnation, Leadership, Outbound, ReadStamp, Sof
 use crate::replica::cluster_view::ClusterView;
 use crate::replica::transfers::stream::OutgoingSnapshotStream;
 use crate::wire::client::Response;
-use crate::wire::handshake::PeerNote;
 use crate::wire::members::NodeInfo;
+use crate::wire::notes::PeerNote;
 use crate::wire::software::LoadedAuthorities;
 
 /// Slow work that runs outside the replica's task. An *image* is a copy of the map at one log index, which later writes

@@ -31,7 +31,7 @@ use crate::replica::membership::tests::NodeSetup;
 use crate::replica::membership::{PeerAdmission, PeerEvent, RequestToLeader};
 use crate::replica::stop::StopReason;
 use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
-use crate::wire::handshake::PeerNote;
+use crate::wire::notes::PeerNote;
 
 mod batches;
 mod calls;

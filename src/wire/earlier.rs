@@ -34,14 +34,10 @@ pub fn sender_of_refusal(reason: &str) -> Option<OtherRelease> {
     reason.contains("malformed client hello of").then(any_release)
 }
 
-/// Returns the reason with which to close the connection of a member that has sent `hello`, if that member is of an
-/// earlier release. `they` and `we` name the two nodes.
-///
-/// Such a member must not get a hello, which it would report as malformed without reading on. It logs the reason of a
-/// closed connection instead. Its status and its clients' errors show only a reason with the words "was dropped".
-pub fn reason_to_close(hello: &[u8], they: &str, we: &str) -> Option<String> {
-    let refusal = sender_of_hello(hello)?.refusal(they, we);
-    Some(format!("{refusal} (support for the old protocol was dropped)"))
+/// Returns what to append to the refusal of a member that has sent `hello`. A member of an earlier release logs any
+/// refusal, but its status and its clients' errors show only one with the words "was dropped".
+pub fn postscript_for_member(hello: &[u8]) -> &'static str {
+    if sender_of_hello(hello).is_some() { " (support for the old protocol was dropped)" } else { "" }
 }
 
 fn release_of(protocol: u8) -> OtherRelease {

@@ -16,11 +16,8 @@ use super::client::{
     NodeStatus, Query, Refusal, Request, RequestBody, Response, ResponseBody, decode_request,
     decode_response, encode_request, encode_response,
 };
-use super::cluster::{ClusterUuid, CommittedEntryFingerprint};
-use super::handshake::{
-    ClusterIdLocation, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeProcess, PeerNote,
-};
-use super::hello::MemberHello;
+use super::cluster::CommittedEntryFingerprint;
+use super::notes::PeerNote;
 use super::peer::{self, SnapshotAnnouncement};
 use crate::kv::{
     AbortReason, Aborted, Command, Condition, ConditionalSelect, KeyChange, Keys, MirrorLoadProgress, Page,
@@ -28,7 +25,6 @@ use crate::kv::{
     Scan, SelectResult, SelectTarget, SelectedKey, SessionId, Transact, Transacted, Transaction, Versioned,
     WatchRequest, WatchResponse, WithTtl, Write,
 };
-use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::{
@@ -129,7 +125,7 @@ fn raft_messages_have_their_golden_bytes() {
     };
     check_message(
         MessageBody::Greeting(Box::new(greeting.clone())),
-        "1d000000030b070509020101d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d10101030209",
+        "1e000000030b070509020101d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1010103020900",
     );
     let testimony = Some(Testimony {
         seen: SEEN,
@@ -140,7 +136,7 @@ fn raft_messages_have_their_golden_bytes() {
     });
     check_message(
         MessageBody::Greeting(Box::new(Greeting { testimony, ..greeting })),
-        "2a000000030e070509020101d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d101010302090605080201010102010406010a",
+        "2b000000030b070509020101d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d10101030209010605080201010102010406010a",
     );
 }
 
@@ -185,30 +181,8 @@ fn an_install_snapshot_message_has_no_wire_encoding() {
     assert_eq!(peer::encode(&Message { term: Term(1), body }), Ok(None));
 }
 
-fn sample_hello() -> MemberHello {
-    MemberHello {
-        protocol_min: Version(1),
-        protocol_max: Version(1),
-        features: 0,
-        cluster: ClusterId([1; 16]),
-        node: NodeId(2),
-        disk: DiskId([3; 16]),
-        boot: 4,
-        group: 0,
-        bootstrap: [5; 32],
-        settings_text: "nodes 1".into(),
-    }
-}
-
 #[test]
-fn the_hello_and_the_snapshot_announcement_have_their_golden_bytes() {
-    let hello = sample_hello();
-    let bytes = hello.encode().expect("encodes");
-    assert_eq!(
-        hex(&bytes),
-        "01010001010101010101010101010101010101020303030303030303030303030303030304000505050505050505050505050505050505050505050505050505050505050505076e6f6465732031"
-    );
-    assert_eq!(MemberHello::decode(&bytes), Ok(hello));
+fn the_snapshot_announcement_has_its_golden_bytes() {
     let announcement = SnapshotAnnouncement {
         term: Term(3),
         snapshot: SnapshotId { position: Position::new(9, 2), length: 1_000, digest: [6; 32] },
@@ -220,7 +194,7 @@ fn the_hello_and_the_snapshot_announcement_have_their_golden_bytes() {
         "030902fbe8030606060606060606060606060606060606060606060606060606060606060606020102"
     );
     assert_eq!(SnapshotAnnouncement::decode(&bytes), Ok(announcement.clone()));
-    for (changes_after, more) in [(None, &[][..]), (Some(7), &[1, 7])] {
+    for (changes_after, more) in [(None, &[][..]), (Some(7), &[7])] {
         let offer = super::peer::SnapshotTransferOffer { announcement: announcement.clone(), changes_after };
         let bytes = [&bytes, more].concat();
         assert_eq!(offer.encode().expect("encodes"), bytes);
@@ -228,65 +202,8 @@ fn the_hello_and_the_snapshot_announcement_have_their_golden_bytes() {
     }
     assert!(
         super::peer::SnapshotTransferOffer::decode(&[&bytes[..], &[2, 7]].concat()).is_err(),
-        "a later version"
+        "a byte too many"
     );
-}
-
-#[test]
-fn a_handshake_is_the_hello_followed_by_the_golden_bytes_of_its_extension() {
-    let check = |extension: HandshakeExtension, golden: &str| {
-        let handshake = Handshake { hello: sample_hello(), extension };
-        let plain = sample_hello().encode().expect("encodes");
-        let bytes = handshake.encode().expect("encodes");
-        assert_eq!(hex(&bytes), hex(&plain) + golden);
-        assert_eq!(Handshake::decode(&bytes), Ok(handshake));
-        for cut in 0..bytes.len() {
-            assert!(Handshake::decode(&bytes[..cut]).is_err(), "cut at {cut}");
-        }
-        assert!(Handshake::decode(&[&bytes[..], &[0]].concat()).is_err(), "a byte too many");
-    };
-    check(sample_extension(), "0703613a3100000001000000000000");
-    let id = "ab".repeat(16);
-    let parent = "cd".repeat(16);
-    let disk = "d3".repeat(16);
-    for (source, code) in [
-        (ClusterIdLocation::Entry, 0),
-        (ClusterIdLocation::Configuration, 1),
-        (ClusterIdLocation::Replacement, 2),
-    ] {
-        let connected = NodeProcess { id: 8, address: "c:3".parse().expect("an address") };
-        let full = HandshakeExtension {
-            cluster_id: Some((ClusterUuid::from_bytes([0xab; 16]), source)),
-            parent_id: Some(ClusterUuid::from_bytes([0xcd; 16])),
-            has_writes: true,
-            awaits_leader: false,
-            multi_voter_configuration: Some(Position::new(9, 2)),
-            receiver: HandshakeReceiverInfo {
-                is_in_command_line: true,
-                disk: Some(DiskId([0xd3; 16])),
-                address: Some("b:2".parse().expect("an address")),
-                connected: Some((connected, DiskId([0xd3; 16]))),
-            },
-            memory: Some(300),
-            ..sample_extension()
-        };
-        let receiver = format!("0101{disk}0103623a32010803633a33{disk}");
-        check(full, &format!("0703613a3101{id}0{code}01{parent}0100010902{receiver}01fb2c01"));
-    }
-}
-
-/// The handshake extension of an empty node that has heard of a cluster.
-fn sample_extension() -> HandshakeExtension {
-    HandshakeExtension {
-        process: NodeProcess { id: 7, address: "a:1".parse().expect("an address") },
-        cluster_id: None,
-        parent_id: None,
-        has_writes: false,
-        awaits_leader: true,
-        multi_voter_configuration: None,
-        receiver: HandshakeReceiverInfo::default(),
-        memory: None,
-    }
 }
 
 #[test]
@@ -374,30 +291,19 @@ fn notes_between_peers_have_their_golden_bytes() {
     let check = |note: PeerNote, golden: &str| {
         let bytes = note.encode().expect("encodes");
         assert_eq!(hex(&bytes), golden);
-        assert_eq!(PeerNote::decode(&bytes), Ok(note));
+        assert_eq!(PeerNote::decode(&bytes), Ok(Some(note)));
         assert!((0..bytes.len()).all(|cut| PeerNote::decode(&bytes[..cut]).is_err()));
         assert!(PeerNote::decode(&[&bytes[..], &[0]].concat()).is_err(), "a byte too many");
     };
-    let plain = hex(&sample_hello().encode().expect("encodes"));
-    let handshake = |extension| PeerNote::Handshake(Box::new(Handshake { hello: sample_hello(), extension }));
-    check(handshake(sample_extension()), &format!("00{plain}010703613a3100000001000000000000"));
     let mark = CommittedEntryFingerprint { position: Position::new(9, 2), checksum: 0x0A0B_0C0D };
-    let report = super::table_report::MemberTableReport {
-        base: 5,
-        map_bytes: Some(6),
-        disk_space: Some(7),
-        is_low_on_space: true,
-        damaged_at: Some(8),
-    };
-    check(PeerNote::Tables(report), "030501060107010108");
     check(PeerNote::Health(super::health::MemberHealth::Sound), "0400");
     check(PeerNote::Health(super::health::MemberHealth::Impaired), "0401");
     check(PeerNote::Health(super::health::MemberHealth::Full), "0402");
     let member = Incarnation { id: NodeId(1), disk: DiskId([0xd1; 16]) };
-    check(PeerNote::Time(super::handshake::TimeNote::Question { asked_at_ms: 9 }), "060009");
+    check(PeerNote::Time(super::notes::TimeNote::Question { asked_at_ms: 9 }), "060009");
     let (time, term, is_leading) = (crate::kv::LogTime(7), Term(3), true);
     check(
-        PeerNote::Time(super::handshake::TimeNote::Answer { asked_at_ms: 9, time, term, is_leading }),
+        PeerNote::Time(super::notes::TimeNote::Answer { asked_at_ms: 9, time, term, is_leading }),
         "060109070301",
     );
     check(PeerNote::Witnessed(vec![(member, SEEN)]), "050101d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d106050802");
@@ -407,6 +313,7 @@ fn notes_between_peers_have_their_golden_bytes() {
         PeerNote::MarkCompared { mark, is_absent: true, leader_term: Some(Term(3)) },
         "020902fc0d0c0b0a010103",
     );
+    assert_eq!(PeerNote::decode(b"\x07a later note"), Ok(None));
 }
 
 #[test]
@@ -441,7 +348,7 @@ fn client_requests_have_their_golden_bytes() {
         wanted_role: JoinerWantedRole::Vote { replacing: Some(NodeId(1)) },
         origin: None,
     };
-    let golden = format!("050b0003{}0203613a31", "d3".repeat(16));
+    let golden = format!("050b0003{}03613a31", "d3".repeat(16));
     check_request(
         RequestBody::AdminRequest(AdminRequest::Join(joiner.clone())),
         &format!("{golden}00010100"),

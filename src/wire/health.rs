@@ -1,4 +1,4 @@
-//! What a member tells the others that it cannot do. The note is sent from protocol version 6 on.
+//! What a member tells the others that it cannot do.
 
 use serde::{Deserialize, Serialize};
 

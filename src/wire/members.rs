@@ -3,7 +3,7 @@
 //! [`Members`] and [`NodeInfo`] are the responses to the client requests of the same names. They are also part of the
 //! public API.
 //!
-//! At cluster version 1 (see `raft::membership::version`) a member is just a node id. From version 2 on, it is a node
+//! At cluster version 1 a member is just a node id. From version 2 on, it is a node
 //! id together with one data directory, so a node whose directory was lost must be added again.
 
 use raftmap_storage::types::DiskId;
@@ -16,7 +16,7 @@ use crate::codec::text::Text;
 use crate::kv::Limits;
 use crate::raft::membership::configuration::BAN_LIST_MAX;
 
-pub use crate::raft::membership::configuration::{Address, Incarnation, MEMBERS_MAX};
+pub use crate::raft::membership::configuration::{Address, CLUSTER_VERSION, Incarnation, MEMBERS_MAX};
 pub use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 
 /// The members of a cluster, as one member reports them. Only the leader knows the health of the others.

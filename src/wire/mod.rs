@@ -5,7 +5,7 @@
 //!
 //! | between | modules |
 //! |---|---|
-//! | members | [`hello`] and [`handshake`] open a connection; [`peer`] and [`table_report`] follow |
+//! | members | [`hello`] opens a connection; [`peer`], [`notes`] and [`table_report`] follow |
 //! | a client and a node | `welcome` opens a connection; [`client`], [`pack`] and [`turn`] follow |
 //! | the processes that share a map | [`sharing`] |
 //!
@@ -23,11 +23,11 @@ pub mod client;
 pub mod cluster;
 pub mod earlier;
 pub mod footprint;
-pub mod handshake;
 pub mod health;
 pub mod hello;
 pub mod members;
 mod next_stop;
+pub mod notes;
 pub mod pack;
 pub mod peer;
 pub mod protocol;
@@ -56,7 +56,7 @@ pub const FRAME_KIND_RAFT: u8 = 16;
 /// The frame kind of a greeting and of the request for one, by which a starting member checks that its data directory
 /// is not stale. They are encoded like other Raft messages.
 pub const FRAME_KIND_GREETING: u8 = 17;
-/// The frame kind of a [`handshake::PeerNote`].
+/// The frame kind of a [`notes::PeerNote`].
 pub const FRAME_KIND_PEER_NOTE: u8 = 18;
 
 /// Why a message could not be encoded or decoded. If received bytes are refused, their connection is closed.

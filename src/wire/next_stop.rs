@@ -71,11 +71,20 @@ mod tests {
     use MemberRole::{Joining, Learner, Leaving, Voter};
 
     use super::*;
-    use crate::wire::client::Metrics;
     use crate::wire::report::tests::voter_report;
+    use crate::wire::roster::RosterReport;
 
-    /// Judges a cluster whose members have `roles` and the ids from 1 on. The reporting node has the gauge `gauge`.
-    fn obstacle(roles: &[MemberRole], tolerates: u32, down: Option<u64>, gauge: &str) -> Option<String> {
+    /// What the reporting node knows of node 3.
+    #[derive(Clone, Copy, PartialEq)]
+    enum Third {
+        Sound,
+        Impaired,
+        Unreached,
+        Displaced,
+    }
+
+    /// Judges a cluster whose members have `roles` and the ids from 1 on.
+    fn obstacle(roles: &[MemberRole], tolerates: u32, down: Option<u64>, third: Third) -> Option<String> {
         let member = |(id, role): (u64, &MemberRole)| {
             let heard_ms = Some(if down == Some(id) { 5_000 } else { 10 });
             MemberStatus { id, role: *role, heard_ms, ..MemberStatus::default() }
@@ -86,8 +95,14 @@ mod tests {
             waits_for: roles.iter().any(|role| [Joining, Leaving].contains(role)).then(|| "node 3".into()),
             ..Members::default()
         };
-        let metrics = Some(Metrics { counters: [(gauge.to_owned(), 1)].into() });
-        NodeReport { metrics, members: None, ..voter_report() }.stop_obstacle(&of_leader)
+        let ids_if = |state| if third == state { vec![3] } else { Vec::new() };
+        let roster = RosterReport {
+            impaired: ids_if(Third::Impaired),
+            unreached: ids_if(Third::Unreached),
+            displaced: ids_if(Third::Displaced),
+            ..RosterReport::default()
+        };
+        NodeReport { roster, members: None, ..voter_report() }.stop_obstacle(&of_leader)
     }
 
     #[test]
@@ -99,9 +114,9 @@ mod tests {
             (&[Voter; 3], 1, None),
             (&[Voter; 5], 1, Some(3)),
         ] {
-            assert!(obstacle(roles, tolerates, down, "").is_none(), "{roles:?}");
+            assert!(obstacle(roles, tolerates, down, Third::Sound).is_none(), "{roles:?}");
         }
-        assert!(obstacle(&[Voter; 5], 1, None, "node_impaired_3_now").is_none());
+        assert!(obstacle(&[Voter; 5], 1, None, Third::Impaired).is_none());
     }
 
     #[test]
@@ -111,13 +126,16 @@ mod tests {
             assert!(found.contains(words), "{found:?}");
         };
         let three = [Voter; 3];
-        check(obstacle(&three, 0, None, "node_impaired_3_now"), "node 3 lacks disk space");
-        check(obstacle(&three, 1, None, "node_unreached_3_now"), "no connection to node 3");
-        check(obstacle(&three, 0, Some(3), "node_unreached_3_now"), "no answer from node 3");
-        check(obstacle(&three, 0, None, ""), "a voter is behind");
-        check(obstacle(&[Voter; 2], 0, None, "node_displaced_3_now"), "node 3 has yet to join");
+        check(obstacle(&three, 0, None, Third::Impaired), "node 3 lacks disk space");
+        check(obstacle(&three, 1, None, Third::Unreached), "no connection to node 3");
+        check(obstacle(&three, 0, Some(3), Third::Unreached), "no answer from node 3");
+        check(obstacle(&three, 0, None, Third::Sound), "a voter is behind");
+        check(obstacle(&[Voter; 2], 0, None, Third::Displaced), "node 3 has yet to join");
         for role in [Joining, Leaving] {
-            check(obstacle(&[Voter, Voter, role], 0, None, ""), "a change of members waits for node 3");
+            check(
+                obstacle(&[Voter, Voter, role], 0, None, Third::Sound),
+                "a change of members waits for node 3",
+            );
         }
     }
 }

@@ -110,8 +110,14 @@ enum WireBody {
     GreetingRequest {
         start: NodeRunId,
     },
-    Greeting(WireGreeting),
-    /// This message and its reply need protocol 6.
+    Greeting {
+        to: NodeRunId,
+        last: Position,
+        #[serde(deserialize_with = "codec::deserialize_at_most::<STARTUP_CHECK_GREETING_VOTERS_MAX, _, _>")]
+        voters: Vec<Incarnation>,
+        known: Option<RememberedPeerProgress>,
+        testimony: Option<Testimony>,
+    },
     CompareLog {
         nonce: u64,
         index: Index,
@@ -121,24 +127,6 @@ enum WireBody {
         nonce: u64,
         leadership: Option<Leadership>,
     },
-    /// A greeting with a testimony, which needs protocol 7.
-    Testified(WireGreeting, Testimony),
-}
-
-#[derive(Serialize, Deserialize)]
-struct WireGreeting {
-    to: NodeRunId,
-    last: Position,
-    #[serde(deserialize_with = "codec::deserialize_at_most::<STARTUP_CHECK_GREETING_VOTERS_MAX, _, _>")]
-    voters: Vec<Incarnation>,
-    known: Option<RememberedPeerProgress>,
-}
-
-impl WireGreeting {
-    fn with(self, testimony: Option<Testimony>) -> MessageBody {
-        let Self { to, last, voters, known } = self;
-        MessageBody::Greeting(Box::new(Greeting { to, last, voters, known, testimony }))
-    }
 }
 
 /// A log entry without its payload. The index is not sent, because it follows from the preceding entry's index.
@@ -180,35 +168,25 @@ impl SnapshotAnnouncement {
 /// file without key-value pairs, followed by just the changes that it lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotTransferOffer {
-    /// The part that every release sends.
+    /// The snapshot and its sender's term.
     pub announcement: SnapshotAnnouncement,
     /// The log index after which the changes start, or `None` if the file holds the whole map. Changes are offered only
     /// to a member that has reported tables.
     pub changes_after: Option<u64>,
 }
 
-/// The version of the stream of changes that follows a [`SnapshotTransferOffer`].
-const SNAPSHOT_STREAM_VERSION: u8 = 1;
-
 impl SnapshotTransferOffer {
-    /// Encodes the offer. An offer of the whole map is a bare announcement, which every release can decode.
+    /// Encodes the offer: the announcement, followed by `changes_after` if there is one.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         let Some(after) = self.changes_after else { return self.announcement.encode() };
-
-        super::encode(
-            "snapshot announcement",
-            &(&self.announcement, SNAPSHOT_STREAM_VERSION, after),
-            SNAPSHOT_ANNOUNCEMENT_BYTES_MAX,
-        )
+        super::encode("snapshot announcement", &(&self.announcement, after), SNAPSHOT_ANNOUNCEMENT_BYTES_MAX)
     }
 
-    /// Decodes an offer of changes, or a bare announcement.
+    /// Decodes an offer.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         match codec::decode(bytes, SNAPSHOT_ANNOUNCEMENT_BYTES_MAX) {
-            Ok((announcement, SNAPSHOT_STREAM_VERSION, after)) => {
-                Ok(Self { announcement, changes_after: Some(after) })
-            }
-            _ => SnapshotAnnouncement::decode(bytes)
+            Ok((announcement, after)) => Ok(Self { announcement, changes_after: Some(after) }),
+            Err(_) => SnapshotAnnouncement::decode(bytes)
                 .map(|announcement| Self { announcement, changes_after: None }),
         }
     }
@@ -285,11 +263,7 @@ fn to_wire_body(body: &MessageBody) -> Option<(WireBody, &[Entry])> {
         MessageBody::GreetingRequest { start } => WireBody::GreetingRequest { start },
         MessageBody::Greeting(ref greeting) => {
             let Greeting { to, last, voters, known, testimony } = Greeting::clone(greeting);
-            let greeting = WireGreeting { to, last, voters, known };
-            match testimony {
-                Some(testimony) => WireBody::Testified(greeting, testimony),
-                None => WireBody::Greeting(greeting),
-            }
+            WireBody::Greeting { to, last, voters, known, testimony }
         }
     };
     Some((body, following))
@@ -337,8 +311,9 @@ pub fn decode(bytes: &Bytes) -> Result<Message, WireError> {
         }
         WireBody::LogCompared { nonce, leadership } => MessageBody::LogCompared { nonce, leadership },
         WireBody::GreetingRequest { start } => MessageBody::GreetingRequest { start },
-        WireBody::Greeting(greeting) => greeting.with(None),
-        WireBody::Testified(greeting, testimony) => greeting.with(Some(testimony)),
+        WireBody::Greeting { to, last, voters, known, testimony } => {
+            MessageBody::Greeting(Box::new(Greeting { to, last, voters, known, testimony }))
+        }
     };
 
     // Every byte after the head must belong to an entry.

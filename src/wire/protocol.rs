@@ -98,8 +98,6 @@ fn printable_release(bytes: &[u8]) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
-
     use super::*;
     use crate::wire::client::ClientHello;
 
@@ -128,7 +126,10 @@ mod tests {
         for bytes in
             [&b""[..], b"\x09", b"\x09\x00", b"\x09\x02\x1b[", b"\x09\x05ab", b"\x00\x011\x00", &too_long]
         {
-            assert_matches!(ClientHello::decode(bytes), Err(WireError::Malformed { .. }), "{bytes:?}");
+            assert_eq!(
+                ClientHello::decode(bytes),
+                Err(WireError::Malformed { what: "hello", length: bytes.len() })
+            );
         }
     }
 }

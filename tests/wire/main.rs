@@ -17,7 +17,6 @@ mod identity;
 mod initials;
 mod links;
 mod nodes;
-mod obsolete;
 mod peers;
 mod ports;
 mod protocols;

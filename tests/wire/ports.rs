@@ -66,7 +66,7 @@ fn a_node_whose_listening_port_meets_silence_reaches_a_peer_or_a_seed_from_a_new
         let one = plan.start(&runtime);
         let addresses = vec![nat.address().to_string().into()];
         if is_seed {
-            one.peers.seek_peers_without_delay(addresses);
+            one.peers.seek(addresses);
         } else {
             one.peers.set([(2, addresses)].into());
         }

@@ -90,8 +90,12 @@ fn a_client_that_a_node_of_an_earlier_release_refuses_names_both_releases_and_th
     );
 
     fixture.block_on(async {
-        let error = raftmap::admin::status(server, &options, DEADLINE).await.unwrap_err();
-        assert!(error.to_string().contains(&expected), "{error}");
+        // As above, a reset may hide the reason.
+        eventually("the reason in a query's error", async || {
+            let error = raftmap::admin::status(server, &options, DEADLINE).await.unwrap_err().to_string();
+            if error.contains(&expected) { Ok(()) } else { Err(error) }
+        })
+        .await;
 
         // A call waits for its deadline, because the node may be upgraded meanwhile.
         let clerk = Clerk::connect(&[server], &options).unwrap().with_deadline(Duration::from_millis(200));

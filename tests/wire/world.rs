@@ -18,10 +18,7 @@ pub(crate) struct ServerFixture {
 
 impl ServerFixture {
     pub(crate) fn new(change: impl FnOnce(&mut TransportPlan)) -> Self {
-        Self::on_runtime(runtime(), change)
-    }
-
-    pub(crate) fn on_runtime(runtime: Runtime, change: impl FnOnce(&mut TransportPlan)) -> Self {
+        let runtime = runtime();
         let dir = tempfile::tempdir().unwrap();
         let ca = dir.path().join("ca");
         new_cluster(&ca).unwrap();

@@ -25,7 +25,7 @@ use rustls::pki_types::CertificateDer;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::PeerTransportState;
-use super::greet::{self, PeerHelloError, RemotePeer};
+use super::greet::{self, PeerHelloError};
 use super::link::LinkToPeer;
 use crate::identity::CertifiedPeer;
 use crate::quic;
@@ -115,8 +115,8 @@ async fn accept_handshake_and_admit(
     let Some(connection) = complete_handshake(&shared, incoming).await else { return };
 
     match check_certificate(&shared, &connection) {
-        Ok((alpn @ (Alpn::Peer | Alpn::ObsoletePeer), certified)) => {
-            admit_peer(&shared, connection, alpn, &certified, presented).await;
+        Ok((Alpn::Peer, certified)) => {
+            admit_peer(&shared, connection, &certified, presented).await;
         }
         Ok((Alpn::Client, certified)) => {
             let greeted = server::greet_client(&shared, connection, certified).await;
@@ -207,7 +207,6 @@ fn log_certificate_rejection(shared: &PeerTransportState, addr: SocketAddr, erro
 async fn admit_peer(
     shared: &Arc<PeerTransportState>,
     connection: Connection,
-    alpn: Alpn,
     certified: &CertifiedPeer,
     presented: CertificateDer<'static>,
 ) {
@@ -217,7 +216,7 @@ async fn admit_peer(
     };
 
     quic::widen_windows_for_peer(&connection);
-    let greeting = greet::greet_as_acceptor(shared, RemotePeer { node, alpn }, connection.clone(), presented);
+    let greeting = greet::greet_as_acceptor(shared, node, connection.clone(), presented);
     match greet::greet_peer(shared.limits.handshake, connection.clone(), greeting).await {
         Ok(established) => shared.hand_to_link(node, established),
         Err(error) => {
@@ -250,6 +249,7 @@ fn count_greet_error(shared: &PeerTransportState, error: &PeerHelloError) {
         PeerHelloError::Stream(StreamError::Frame(_)) => shared.counters.malformed.increment(),
         PeerHelloError::Refused(_)
         | PeerHelloError::RefusedByPeer(_)
+        | PeerHelloError::OtherProtocol(_)
         | PeerHelloError::Connected
         | PeerHelloError::Connection(_)
         | PeerHelloError::Stream(_) => {}

@@ -48,7 +48,7 @@ use raftmap_process::runtime::lookup_host;
 
 use super::PeerTransportState;
 use super::backoff::{DialBackoff, longest_pause};
-use super::greet::{self, EstablishedPeerConnection, PeerHelloError, RemotePeer};
+use super::greet::{self, EstablishedPeerConnection, PeerHelloError};
 use super::link::LinkToPeer;
 use crate::endpoint::{self, BoundSocket};
 use crate::identity::{LoopbackOnlyIdentityError, SERVER_NAME};
@@ -106,7 +106,13 @@ impl DialError {
 
     /// Returns whether one side has refused the other's hello.
     fn is_about_hello(&self) -> bool {
-        matches!(self, Self::Greet(PeerHelloError::Refused(_) | PeerHelloError::RefusedByPeer(_)))
+        self.is_about_protocol()
+            || matches!(self, Self::Greet(PeerHelloError::Refused(_) | PeerHelloError::RefusedByPeer(_)))
+    }
+
+    /// Returns whether the two sides have different protocols.
+    fn is_about_protocol(&self) -> bool {
+        matches!(self, Self::Greet(PeerHelloError::OtherProtocol(_)))
     }
 }
 
@@ -287,11 +293,11 @@ fn record_failure(shared: &PeerTransportState, peer: Option<u64>, addr: SocketAd
         return;
     }
 
-    // Log only a new problem with a certificate during discovery. A link logs the failures of its own dials, and the
+    // Log only a new problem with a certificate or the protocol during discovery. A link logs the failures of its own dials, and the
     // handler logs refused hellos.
     let trouble = error.to_string();
     let is_news = shared.failed_handshakes.record(addr, &trouble, Instant::now());
-    if is_news && peer.is_none() && error.is_about_identity() {
+    if is_news && peer.is_none() && (error.is_about_identity() || error.is_about_protocol()) {
         tracing::warn!(
             %addr,
             trouble,
@@ -320,16 +326,16 @@ async fn dial(
         }
         connected => connected?,
     };
-    let remote = identify_node(shared, peer, address, &connection).await?;
+    let node = identify_node(shared, peer, address, &connection).await?;
     let limit = shared.limits.handshake;
 
     // Discovery needs no second connection to a node. If the handler wants to see that node's hello, exchange hellos
     // for that purpose alone, and then close the connection.
-    let is_connected = shared.links.connected_process(remote.node).is_some();
+    let is_connected = shared.links.connected_process(node).is_some();
     let is_discovery = peer.is_none();
-    if is_discovery && is_connected && !shared.handler.doubts_connection(remote.node) {
+    if is_discovery && is_connected && !shared.handler.doubts_connection(node) {
         if shared.handler.checks_all_discovery_addresses() {
-            let exchange = greet::exchange_hellos(shared, remote, address, &connection);
+            let exchange = greet::exchange_hellos(shared, node, address, &connection);
             greet::greet_peer(limit, connection.clone(), exchange).await?;
         }
         stream::close(&connection, CloseCode::Done, "already connected");
@@ -338,9 +344,9 @@ async fn dial(
 
     // The connection is wanted. Give it the flow-control limits of a peer, and run the whole exchange of hellos.
     quic::widen_windows_for_peer(&connection);
-    let greeting = greet::greet_as_dialler(shared, remote, address, connection.clone(), presented);
+    let greeting = greet::greet_as_dialler(shared, node, address, connection.clone(), presented);
     let error = match greet::greet_peer(limit, connection.clone(), greeting).await {
-        Ok(established) => return Ok((remote.node, established)),
+        Ok(established) => return Ok((node, established)),
         Err(error) => error,
     };
 
@@ -420,21 +426,20 @@ async fn identify_node(
     peer: Option<u64>,
     address: &str,
     connection: &Connection,
-) -> Result<RemotePeer, DialError> {
+) -> Result<u64, DialError> {
     // The certificate must name this cluster, and a node rather than a client. With `None`, `require_node` accepts any
     // node and returns its id, which is needed below even if it is the wrong one.
-    let (alpn, certified) = tls::check_peer_handshake(connection, &shared.identity)
+    let (_, certified) = tls::check_peer_handshake(connection, &shared.identity)
         .map_err(|refusal| refuse_node(shared, connection, refusal))?;
     let node =
         tls::require_node(&certified, None).map_err(|refusal| refuse_node(shared, connection, refusal))?;
-    let remote = RemotePeer { node, alpn };
 
     // The second check compares that id with `peer`, and fails if another node has the expected peer's address. Before
     // refusing a trusted node, let the handler see its hello, because the node may belong to a cluster that was
     // restored from a backup. The refusal does not depend on that exchange.
     if let Err(refusal) = tls::require_node(&certified, peer) {
         if node != shared.node && shared.trust.check(connection).is_ok() {
-            let exchange = greet::exchange_hellos(shared, remote, address, connection);
+            let exchange = greet::exchange_hellos(shared, node, address, connection);
             let _no_link = tokio::time::timeout(shared.limits.handshake, exchange).await;
         }
         return Err(refuse_node(shared, connection, refusal));
@@ -451,7 +456,7 @@ async fn identify_node(
         return Err(DialError::Distrusted(distrust));
     }
 
-    Ok(remote)
+    Ok(node)
 }
 
 /// Counts a refusal of the dialled node, closes the connection with it, and returns it as an error.

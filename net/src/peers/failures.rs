@@ -4,7 +4,7 @@
 //! is different, though. The code that dials and accepts therefore records each refusal here, so that a node that waits
 //! for a leader can name the true cause.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -23,8 +23,6 @@ pub(super) struct FailedHandshakes {
     by_address: Mutex<BTreeMap<SocketAddr, (String, Instant)>>,
     /// When a failed handshake from an unknown address was last logged.
     stranger_logged_at: Mutex<Option<Instant>>,
-    /// The nodes whose obsolete protocol has been logged. Each has shown a certificate of this cluster, which bounds the set.
-    obsolete_nodes: Mutex<BTreeSet<u64>>,
 }
 
 impl FailedHandshakes {
@@ -67,11 +65,6 @@ impl FailedHandshakes {
             *logged_at = Some(now);
         }
         is_due
-    }
-
-    /// Records that `node` speaks only an obsolete protocol, and returns whether that is news.
-    pub(super) fn record_obsolete_node(&self, node: u64) -> bool {
-        lock(&self.obsolete_nodes).insert(node)
     }
 }
 

@@ -13,8 +13,8 @@
 //! | 4     | dials              | empty, unless either side refuses    |
 //!
 //! A side that refuses closes the connection with its reason. Each side has the other's hello by then, and can work out
-//! what the refusal means for itself. Only a node with an [obsolete protocol](Alpn::ObsoletePeer) is refused before any
-//! frame.
+//! what the refusal means for itself. Only a hello of another protocol is refused at once, because its sender
+//! could read nothing but the reason for the close.
 //!
 //! Frame 3 is called the *verdict*, and frame 4 the *confirmation*. A refusal is reported in the verdict or by closing
 //! the connection, and no confirmation follows it. After the confirmation, the same stream carries *urgent* frames,
@@ -32,7 +32,6 @@ use rustls::pki_types::CertificateDer;
 use super::{PeerProcess, PeerTransportState};
 use crate::frame::{self, FIRST_USER_KIND, Frame, HELLO};
 use crate::stream::{self, CloseCode, FrameReader, StreamError, write_frame};
-use crate::tls::Alpn;
 
 /// Largest hello in bytes.
 const PEER_HELLO_BYTES_MAX: usize = 64 * 1024;
@@ -69,12 +68,15 @@ impl EstablishedPeerConnection {
 /// Why a hello exchange failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PeerHelloError {
-    /// This node has refused the peer's hello or protocol, for this reason.
+    /// This node has refused the peer's hello, for this reason.
     #[error("the peer's hello message is refused: {0}")]
     Refused(String),
     /// The peer has refused this node's hello, for this reason.
     #[error("{0}")]
     RefusedByPeer(String),
+    /// One side has refused the other's protocol, for this reason.
+    #[error("{0}")]
+    OtherProtocol(String),
     /// This node has dialled a process to which it is connected already.
     #[error("the two processes are connected already, so no second connection is needed")]
     Connected,
@@ -87,23 +89,16 @@ pub(super) enum PeerHelloError {
     Stream(#[from] StreamError),
 }
 
-/// The node at the other end of a connection, and the negotiated protocol.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct RemotePeer {
-    pub(super) node: u64,
-    pub(super) alpn: Alpn,
-}
-
 /// Runs the dialling side of the exchange. `address` is the dialled address as it was configured, and `presented` is
 /// the certificate that this node showed in the handshake.
 pub(super) async fn greet_as_dialler(
     shared: &PeerTransportState,
-    remote: RemotePeer,
+    peer: u64,
     address: &str,
     connection: Connection,
     presented: CertificateDer<'static>,
 ) -> Result<EstablishedPeerConnection, PeerHelloError> {
-    let (mut send, mut frames, hello) = exchange_hellos(shared, remote, address, &connection).await?;
+    let (mut send, mut frames, hello) = exchange_hellos(shared, peer, address, &connection).await?;
 
     // Read the acceptor's verdict (frame 3).
     let Frame { payload: refusal, .. } = frames.next().await?;
@@ -114,8 +109,8 @@ pub(super) async fn greet_as_dialler(
     // A process may have several addresses, so the process that has answered may be connected already: `is_another`
     // then returns `Ok(false)`. A second connection would replace the working one, and lose the frames in flight there.
     let answering = PeerProcess { addr: connection.remote_address(), hello: hello.clone() };
-    if let Some(connected) = shared.links.connected_process(remote.node)
-        && shared.handler.is_another(remote.node, &connected, &answering) == Ok(false)
+    if let Some(connected) = shared.links.connected_process(peer)
+        && shared.handler.is_another(peer, &connected, &answering) == Ok(false)
     {
         return Err(PeerHelloError::Connected);
     }
@@ -129,7 +124,7 @@ pub(super) async fn greet_as_dialler(
         send,
         frames,
         hello,
-        dialled_by_smaller_id: shared.node < remote.node,
+        dialled_by_smaller_id: shared.node < peer,
         presented,
     })
 }
@@ -138,19 +133,18 @@ pub(super) async fn greet_as_dialler(
 /// Returns the two halves of the stream, and the peer's hello.
 pub(super) async fn exchange_hellos(
     shared: &PeerTransportState,
-    remote: RemotePeer,
+    peer: u64,
     address: &str,
     connection: &Connection,
 ) -> Result<(SendStream, FrameReader, Bytes), PeerHelloError> {
-    check_protocol(shared, remote, connection)?;
-
     let (mut send, recv) = connection.open_bi().await?;
-    let ours = shared.handler.hello(remote.node, connection.remote_address());
+    let ours = shared.handler.hello(peer, connection.remote_address());
     write_frame(&mut send, HELLO, ours).await?;
 
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, PEER_HELLO_BYTES_MAX);
     let Frame { payload: hello, .. } = frames.next().await?;
-    check_hello(shared, remote.node, &hello, connection, Some(address))
+    check_protocol(shared, peer, &hello, connection)?;
+    check_hello(shared, peer, &hello, connection, Some(address))
         .map_err(|why| refuse_greeting(connection, why))?;
 
     Ok((send, frames, hello))
@@ -160,20 +154,19 @@ pub(super) async fn exchange_hellos(
 /// other frame is sent or received before both sides have accepted.
 pub(super) async fn greet_as_acceptor(
     shared: &PeerTransportState,
-    remote: RemotePeer,
+    peer: u64,
     connection: Connection,
     presented: CertificateDer<'static>,
 ) -> Result<EstablishedPeerConnection, PeerHelloError> {
-    check_protocol(shared, remote, &connection)?;
-
     // Read the dialler's hello (frame 1).
     let (mut send, recv) = connection.accept_bi().await?;
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, PEER_HELLO_BYTES_MAX);
     let Frame { payload: hello, .. } = frames.next().await?;
+    check_protocol(shared, peer, &hello, &connection)?;
 
     // Build our hello before the check: what the handler learns from the peer's hello must not change the one that we send.
-    let ours = shared.handler.hello(remote.node, connection.remote_address());
-    let refusal = check_hello(shared, remote.node, &hello, &connection, None).err();
+    let ours = shared.handler.hello(peer, connection.remote_address());
+    let refusal = check_hello(shared, peer, &hello, &connection, None).err();
 
     // Send this node's hello and its verdict (frames 2 and 3). An empty verdict means acceptance, so an empty reason is
     // padded to one space.
@@ -199,40 +192,23 @@ pub(super) async fn greet_as_acceptor(
         send,
         frames,
         hello,
-        dialled_by_smaller_id: remote.node < shared.node,
+        dialled_by_smaller_id: peer < shared.node,
         presented,
     })
 }
 
-/// Closes the connection, and logs why, if the other node speaks only an obsolete protocol.
+/// Closes the connection if the handler finds that the `hello` of `peer` is of another protocol.
 fn check_protocol(
     shared: &PeerTransportState,
-    remote: RemotePeer,
+    peer: u64,
+    hello: &[u8],
     connection: &Connection,
 ) -> Result<(), PeerHelloError> {
-    if remote.alpn != Alpn::ObsoletePeer {
-        return Ok(());
-    }
-
-    let peer = remote.node;
-    let release = env!("CARGO_PKG_VERSION");
-    let trouble = format!(
-        "node {peer} (release 0.2.0 or earlier) supports only {}, and node {} (release {release}) needs {}: restart node \
-         {peer} with release {release}",
-        remote.alpn,
-        shared.node,
-        Alpn::Peer
-    );
-
-    // The handler sees no hello, and the node may have no link, so neither can be relied on to log the refusal.
-    let is_news = shared.failed_handshakes.record_obsolete_node(peer);
-    if is_news {
-        let addr = connection.remote_address();
-        tracing::warn!(peer, %addr, trouble, "no connection to peer");
-    }
-
-    shared.counters.refused.increment();
-    Err(refuse_greeting(connection, trouble))
+    shared.handler.check_protocol(peer, hello).map_err(|why| {
+        shared.counters.refused.increment();
+        stream::close(connection, CloseCode::OtherProtocol, &why);
+        PeerHelloError::OtherProtocol(why)
+    })
 }
 
 /// Asks the handler whether to accept the `hello` of `peer`, and counts a refusal. `dialled` is the address that this
@@ -279,6 +255,10 @@ pub(super) async fn greet_peer<T>(
         Ok(result) => result,
         Err(_) => Err(PeerHelloError::Silent(limit)),
     };
+
+    if let Some(why) = stream::refusal_of_protocol(&connection) {
+        return Err(PeerHelloError::OtherProtocol(why));
+    }
 
     if let Err(error) = &result {
         // If the hello was refused, the connection is already closed and keeps that reason.

@@ -86,6 +86,16 @@ pub trait PeerHandler: Send + Sync + 'static {
         false
     }
 
+    /// Checks that `peer`, which has sent `hello`, could read this node's hello. If not, the connection is closed before
+    /// any other callback. Must not block.
+    ///
+    /// # Errors
+    /// Returns why the connection is refused, as text for both sides' logs.
+    #[doc(hidden)]
+    fn check_protocol(&self, _peer: u64, _hello: &[u8]) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Validates the hello of `peer`. Must not block.
     ///
     /// # Errors

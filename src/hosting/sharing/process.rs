@@ -313,9 +313,11 @@ impl SharingProcess {
         Ok(())
     }
 
-    /// Logs that a host has refused this process, unless it did so last time too. The process may wait for long.
+    /// Logs that a host has refused this process, unless it did so last time too. A program may wait for long,
+    /// whereas the command soon prints the error.
     fn log_new_refusal(&mut self, error: &JoinError) {
-        if !matches!(error, JoinError::Refused(_) | JoinError::OtherProtocol(_)) {
+        let is_refusal = matches!(error, JoinError::Refused(_) | JoinError::OtherProtocol(_));
+        if !is_refusal || self.options.command_timeout.is_some() {
             return;
         }
 

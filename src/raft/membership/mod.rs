@@ -14,5 +14,4 @@ pub mod configuration;
 pub mod history;
 pub mod request;
 mod static_voters;
-pub(crate) mod version;
 mod waiting;

@@ -26,7 +26,7 @@ use crate::replica::membership::Membership;
 use crate::replica::membership::files::StateFileWrite;
 use crate::replica::wall_clock::{ClockReading, LogProgress, WallClockMapping};
 use crate::wire::client::Refusal;
-use crate::wire::handshake::{PeerNote, TimeNote};
+use crate::wire::notes::{PeerNote, TimeNote};
 
 /// How far two times may differ and still agree. A leader that is further behind its own time is unsure.
 const AGREEMENT_MS: u64 = 250;

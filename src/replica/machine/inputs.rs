@@ -19,7 +19,7 @@ use crate::replica::log::evicted::UnreadableEntry;
 use crate::replica::membership::PeerEvent;
 use crate::replica::stop::{StopReason, chain};
 use crate::wire::client::Refusal;
-use crate::wire::handshake::PeerNote;
+use crate::wire::notes::PeerNote;
 
 impl Replica {
     /// Handles one input. `now` is the driver's monotonic clock. Raft's timeouts count ticks, and do not depend on it.

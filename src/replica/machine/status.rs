@@ -204,10 +204,6 @@ impl Replica {
             return None;
         }
 
-        if let Some(outdated) = self.membership.describe_outdated_peer(&self.raft) {
-            return Some(outdated);
-        }
-
         if let Some(suspect) = self.membership.describe_suspect_wait(&self.raft) {
             return Some(suspect);
         }

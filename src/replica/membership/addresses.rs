@@ -166,7 +166,7 @@ impl AddressEvidence<'_> {
     pub(super) fn report(&self) -> NodeAddresses {
         let own = &self.admission.local;
         NodeAddresses {
-            advertised: own.process.address.clone(),
+            advertised: own.hello.process.address.clone(),
             is_confirmed: self.is_claim_confirmed(self.own_address_claim()),
             join: own.join.iter().take(MEMBERS_MAX).cloned().collect(),
             wrong: self.addresses.wrong.clone(),

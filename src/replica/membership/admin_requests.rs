@@ -55,7 +55,7 @@ impl Membership {
             running_at = self.admission.advertised_address_of(joiner.incarnation);
         }
         if running_at.is_none() && joiner.incarnation == self.admission.incarnation() {
-            running_at = Some(&self.admission.local.process.address);
+            running_at = Some(&self.admission.local.hello.process.address);
         }
 
         match running_at {
@@ -89,7 +89,7 @@ impl Membership {
         });
         let address = match (self.address_evidence().check_own_address(), listed_by_init) {
             // The advertised address is usable.
-            (Ok(()), _) => self.admission.local.process.address.clone(),
+            (Ok(()), _) => self.admission.local.hello.process.address.clone(),
             // It is wrong, but `init` has reached this node at another address.
             (Err(AdminError::Refused(_)), Some(own)) => own.address.clone(),
             // It is wrong, but the configuration already has the address of this node's socket. Keep that.

@@ -40,17 +40,14 @@ pub(super) use self::shared::SharedAdmission;
 use super::peers::{HandshakeRefusalCause, PeerHandshake, PeerTable};
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
-use crate::wire::handshake::NodeProcess;
 use crate::wire::hello::MemberHello;
 
 /// The parts of a node's handshake that come from its settings and its process, and not from its log.
 #[derive(Clone, Debug)]
 pub struct LocalHandshake {
-    /// The first part of the handshake, with the node's ids and settings. `outgoing` adds the fields that depend on the
-    /// log or on the receiver.
+    /// The hello with the node's ids, process and settings. `outgoing` adds the fields that depend on the log or on the
+    /// receiver.
     pub hello: MemberHello,
-    /// The id and address of this process.
-    pub process: NodeProcess,
     /// The members that the command line lists, including this node.
     pub peers: BTreeMap<NodeId, Address>,
     /// The addresses of `--join`, and those of the other nodes in `--peers`.
@@ -140,7 +137,7 @@ impl PeerAdmission {
     pub(super) fn peers_on_unlisted_disks(&self) -> impl Iterator<Item = NodeId> {
         let newest = &self.log.newest;
         let is_replaced = |peer: &&PeerHandshake| {
-            peer.hello().has_log()
+            peer.hello().has_log
                 && newest.member(peer.id).is_some()
                 && !newest.contains_incarnation(peer.incarnation())
         };

@@ -64,7 +64,7 @@ impl Membership {
 
     /// Creates `CLUSTER` if this node is empty, and a peer has a log. A node with this file takes no part in an `init`.
     pub(super) fn note_existing_cluster(&mut self, raft: &Raft, effects: &mut impl MembershipEffects) {
-        if !raft.is_bootstrapped() && self.admission.peers.connected().any(|peer| peer.hello().has_log()) {
+        if !raft.is_bootstrapped() && self.admission.peers.connected().any(|peer| peer.hello().has_log) {
             self.update_cluster_record(effects, |_| {});
         }
     }

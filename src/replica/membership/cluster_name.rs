@@ -29,7 +29,7 @@ impl PeerAdmission {
 
         // The name of an empty peer is as provisional as this node's.
         let theirs = contact.hello();
-        let has_other_name = theirs.has_log() && theirs.cluster != self.local.hello.cluster;
+        let has_other_name = theirs.has_log && theirs.cluster != self.local.hello.cluster;
         (is_listed && is_undecided && has_other_name).then_some(theirs.cluster)
     }
 }

@@ -14,7 +14,7 @@
 //!
 //! # Terms
 //!
-//! - A *handshake* has two parts: the [hello](crate::wire::hello) and the *extension*.
+//! - A node's *handshake* is its [hello](crate::wire::hello).
 //! - A `contact` is a peer's handshake together with the connection on which it arrived.
 //! - A node *bootstraps* by writing the first entry of a new cluster's log.
 //!
@@ -55,7 +55,7 @@ use super::peers::ConnectionState;
 use super::{Membership, PeerHandshake};
 use crate::raft::{EvictedEntries, Incarnation, Message, Raft};
 use crate::replica::effects::MembershipEffects;
-use crate::wire::handshake::PeerNote;
+use crate::wire::notes::PeerNote;
 
 /// What the network reports about a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,7 +123,7 @@ impl Membership {
         }
 
         raft.on_peer_connected(contact.incarnation(), contact.socket);
-        raft.set_peer_declines_leadership(id, hello.declines_leadership());
+        raft.set_peer_declines_leadership(id, hello.declines_leadership);
 
         // Send a new handshake, because the network's may be out of date. After a restart, also ask whether the peer has
         // this node's commit mark.
@@ -241,7 +241,7 @@ impl Membership {
         match note {
             PeerNote::Handshake(handshake) => {
                 // A process cannot change its data directory while it is connected, so such a claim is ignored.
-                if handshake.hello.disk == contact.hello().disk {
+                if handshake.disk == contact.hello().disk {
                     let updated = PeerHandshake { handshake: Arc::from(handshake), ..contact.clone() };
                     self.admit_or_close(&updated, effects);
                 }

@@ -18,7 +18,7 @@ use crate::replica::effects::MembershipEffects;
 use crate::replica::stop::{StopReason, chain};
 use crate::wire::addresses::{NodeAddresses, WrongAddress};
 use crate::wire::cluster::CommittedEntryFingerprint;
-use crate::wire::handshake::PeerNote;
+use crate::wire::notes::PeerNote;
 
 /// The addresses.
 impl Membership {

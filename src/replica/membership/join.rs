@@ -345,13 +345,13 @@ impl Membership {
         let own = &self.admission.local;
         let is_answered = |address: &Address| {
             self.admission.peers.connected().any(|peer| {
-                let advertised = Some(&peer.extension().process.address);
+                let advertised = Some(&peer.hello().process.address);
                 [advertised, peer.dialled_address.as_ref()].contains(&Some(address))
                     || address.socket() == Some(peer.socket)
             })
         };
 
-        let others = own.join.iter().filter(|address| **address != own.process.address);
+        let others = own.join.iter().filter(|address| **address != own.hello.process.address);
         let unanswered: Vec<&str> =
             others.filter(|address| !is_answered(address)).map(Address::as_str).collect();
         (!unanswered.is_empty()).then(|| format!("it gets no answer from {}", unanswered.join(", ")))
@@ -409,7 +409,7 @@ impl Membership {
     pub(super) fn own_join_request(&self, raft: &Raft) -> JoinRequest {
         JoinRequest {
             incarnation: self.admission.incarnation(),
-            address: self.admission.local.process.address.clone(),
+            address: self.admission.local.hello.process.address.clone(),
             wanted_role: self.join.wanted_role,
             // A node with a log says which cluster that log belongs to, so that the leader can refuse a foreign log.
             origin: raft.is_bootstrapped().then(|| raft.configuration().origin),

@@ -19,7 +19,6 @@ use super::peer_errors::RecentErrors;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{Address, Configuration, MEMBERS_MAX};
 use crate::wire::cluster::CommittedEntryFingerprint;
-use crate::wire::handshake::{Handshake, HandshakeExtension};
 use crate::wire::hello::MemberHello;
 
 /// The size of the table at which peers that are neither members nor connected are dropped, so that stray nodes cannot
@@ -36,18 +35,13 @@ pub struct PeerHandshake {
     /// The address that this node dialled, or `None` if the peer opened the connection.
     pub dialled_address: Option<Address>,
     /// The peer's handshake.
-    pub handshake: Arc<Handshake>,
+    pub handshake: Arc<MemberHello>,
 }
 
 impl PeerHandshake {
-    /// Returns the first part of the handshake.
+    /// Returns the peer's hello.
     pub fn hello(&self) -> &MemberHello {
-        &self.handshake.hello
-    }
-
-    /// Returns the second part of the handshake.
-    pub fn extension(&self) -> &HandshakeExtension {
-        &self.handshake.extension
+        &self.handshake
     }
 
     /// Returns the peer's node id and disk id.
@@ -80,8 +74,6 @@ pub(super) struct Peer {
 pub enum HandshakeRefusalCause {
     /// The peer differs in its certificate authority or settings. This has no consequence for this node.
     Incompatible,
-    /// One side is too old for the other. This node logs an error.
-    OtherVersion,
     /// The peer belongs to another cluster. This node logs an error.
     OtherCluster,
     /// The peer may belong to another cluster, whose other members could not be told apart from this cluster's members.
@@ -132,7 +124,7 @@ impl Peer {
     /// run.
     pub(super) fn memory_limit(&self) -> Option<u64> {
         match &self.contact {
-            Some(contact) => contact.extension().memory,
+            Some(contact) => contact.hello().memory,
             None => self.last_start?.memory,
         }
     }

@@ -11,7 +11,7 @@ use super::files::{StateFileError, StateFileWrite};
 use crate::raft::{Leadership, Raft, RoleKind, SuspectWait, WitnessedMembers};
 use crate::replica::effects::MembershipEffects;
 use crate::replica::stop::StopReason;
-use crate::wire::handshake::PeerNote;
+use crate::wire::notes::PeerNote;
 use raftmap_storage::types::NodeId;
 
 /// The ticks between two updates of what is known of the members (1 s).

@@ -60,7 +60,6 @@ impl Membership {
             .or_else(|| self.describe_restored_copy())
             .or_else(|| self.describe_init_wait(raft))
             .or_else(|| self.describe_missing_static_voters(raft))
-            .or_else(|| self.describe_outdated_peer(raft))
             .or_else(|| self.join.waits_for.clone())
     }
 
@@ -80,17 +79,6 @@ impl Membership {
         let mut peers = self.admission.peers.iter();
         let (_, voter) = peers.find(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::SecondProcess))?;
         Some(voter.errors.latest()?.message.clone())
-    }
-
-    /// Returns the logged error about a peer that was refused as too old, if this node has no leader.
-    pub fn describe_outdated_peer(&self, raft: &Raft) -> Option<String> {
-        if raft.soft_state().leader.is_some() {
-            return None;
-        }
-
-        let mut peers = self.admission.peers.iter();
-        let (_, peer) = peers.find(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::OtherVersion))?;
-        Some(peer.errors.latest()?.message.clone())
     }
 
     /// Describes what a cluster that `init` has bootstrapped waits for before all initial members vote.

@@ -11,18 +11,18 @@ use raftmap_storage::types::{
 use super::files::{ClusterRecord, PeerStartRecord, PeerStartRecords, StateFileError};
 use super::*;
 use crate::kv::Limits;
+use crate::raft::Raft;
 use crate::raft::entry::{BootstrapEntry, no_op_payload};
 use crate::raft::membership::configuration::{
     Address, ClusterUuid, Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, Member, Role,
 };
 use crate::raft::membership::request::JoinerWantedRole;
 use crate::raft::{Greeting, Incarnation, Message, MessageBody, NodeRunId, PersistedRaftState, RaftConfig};
-use crate::raft::{Raft, Version};
 use crate::replica::effects::MeasurementEffects;
 use crate::replica::log::evicted::EvictedLogReader;
 use crate::wire::cluster::CommittedEntryFingerprint;
-use crate::wire::handshake::{Handshake, NodeProcess, PeerNote};
-use crate::wire::hello::{DiskIdPrefix, MemberHello};
+use crate::wire::hello::{MemberHello, NodeProcess};
+use crate::wire::notes::PeerNote;
 
 mod addresses;
 mod admission;
@@ -184,23 +184,16 @@ impl NodeSetup {
     }
 
     fn local_handshake(&self) -> LocalHandshake {
+        let process = NodeProcess { id: self.process, address: self.address.clone() };
         let hello = MemberHello {
-            protocol_min: Version(1),
-            protocol_max: Version::PROTOCOL,
-            features: 0,
-            cluster: self.name,
-            node: NodeId(self.id),
-            disk: self.disk,
-            boot: self.boot,
-            group: 0,
             bootstrap: [self.bootstrap_hash_byte; 32],
             settings_text: format!("terms {}", self.bootstrap_hash_byte),
+            ..MemberHello::new(self.name, NodeId(self.id), self.disk, self.boot, process)
         };
-        let process = NodeProcess { id: self.process, address: self.address.clone() };
         let other_peers =
             self.peers.iter().filter(|(id, _)| id.0 != self.id).map(|(_, address)| address.clone());
         let join = (1..=3).filter(|_| self.joins).map(address).chain(other_peers).collect();
-        LocalHandshake { hello, process, peers: self.peers.clone(), join }
+        LocalHandshake { hello, peers: self.peers.clone(), join }
     }
 
     /// The membership of this node over a core of the caller's.
@@ -275,7 +268,7 @@ impl NodeSetup {
     }
 
     /// Its first handshake to node 1.
-    fn handshake(&self) -> Handshake {
+    fn handshake(&self) -> MemberHello {
         self.admission().handshake_for(NodeId(1), address(1).socket().unwrap())
     }
 }
@@ -344,9 +337,9 @@ impl TestNode {
     }
 
     /// A handshake that a peer sends from its own address.
-    fn inbound_handshake(&self, handshake: Handshake) -> PeerHandshake {
-        let id = handshake.hello.node;
-        let from = handshake.extension.process.address.clone();
+    fn inbound_handshake(&self, handshake: MemberHello) -> PeerHandshake {
+        let id = handshake.node;
+        let from = handshake.process.address.clone();
         self.admission().wrap_peer_handshake(id, from.socket().unwrap(), None, handshake)
     }
 
@@ -372,25 +365,24 @@ impl TestNode {
 
     /// A peer connects to this node. Returns why the peer is refused.
     fn accept(&mut self, peer: &TestNode) -> Option<HandshakeRefusalCause> {
-        self.accept_seen_at(self.admission().local.process.address.clone(), peer)
+        self.accept_seen_at(self.admission().local.hello.process.address.clone(), peer)
     }
 
     /// A peer that sees this node at `seen_at` calls. Returns why the peer is refused.
     fn accept_seen_at(&mut self, seen_at: Address, peer: &TestNode) -> Option<HandshakeRefusalCause> {
-        let extension =
+        let hello =
             peer.admission().handshake_for(self.admission().incarnation().id, seen_at.socket().unwrap());
-        let contact = self.inbound_handshake(extension);
+        let contact = self.inbound_handshake(hello);
         self.check_and_report(contact).err().map(|refusal| refusal.cause)
     }
 
     /// This node dials a peer at the address of its id. Returns why the peer is refused.
     fn dial(&mut self, peer: &TestNode) -> Option<HandshakeRefusalCause> {
         let own = &self.admission().local;
-        let extension = peer.admission().handshake_for(own.hello.node, own.process.address.socket().unwrap());
-        let contact = PeerHandshake {
-            dialled_address: Some(address(extension.hello.node.0)),
-            ..self.inbound_handshake(extension)
-        };
+        let hello =
+            peer.admission().handshake_for(own.hello.node, own.hello.process.address.socket().unwrap());
+        let contact =
+            PeerHandshake { dialled_address: Some(address(hello.node.0)), ..self.inbound_handshake(hello) };
         if self.admission().check_new_connection(&contact).is_ok() {
             self.deliver_event(PeerEvent::Dialled(contact.clone()));
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{ReplicaView, Tables, file_bytes, tree_bytes};
 use crate::kv::StateMachine;
 use crate::wire::footprint::TableStatus;
-use crate::wire::table_report::{MemberTableReport, mark_as_size};
+use crate::wire::table_report::MemberTableReport;
 
 /// Counts of what has happened since the node started. They serve only as metrics.
 #[derive(Debug, Default)]
@@ -64,7 +64,7 @@ impl Tables {
         MemberTableReport {
             base,
             map_bytes,
-            disk_space: view.disk.size.filter(|_| sets_quota).map(mark_as_size),
+            disk_space: view.disk.size.filter(|_| sets_quota),
             is_low_on_space,
             damaged_at: self.awaits_repair().then(|| map.applied_index().0),
         }

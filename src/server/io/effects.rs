@@ -49,9 +49,9 @@ use crate::server::io::node_state::{SharedNodeState, lock};
 use crate::server::io::snapshot::receive::{SnapshotProgressGauge, SnapshotReceiveProgress};
 use crate::wire::client::Response;
 use crate::wire::footprint::RESIDENT_MEMORY_GAUGE;
-use crate::wire::handshake::PeerNote;
 use crate::wire::hello::MemberHello;
 use crate::wire::members::NodeInfo;
+use crate::wire::notes::PeerNote;
 use crate::wire::protocol::PROTOCOL;
 use crate::wire::software::LoadedAuthorities;
 

@@ -18,15 +18,14 @@ use crate::clerk::KeptList;
 use crate::kv::Limits;
 use crate::raft::entry::BootstrapEntry;
 use crate::raft::membership::configuration::ClusterUuid;
-use crate::raft::{NodeRunId, RaftConfig, Version};
+use crate::raft::{NodeRunId, RaftConfig};
 use crate::replica::machine::ReplicaConfig;
 use crate::replica::membership::{LocalHandshake, MembershipSettings, NewCluster};
 use crate::replica::sizes::entry_payload_max;
 use crate::replica::ticks::{RAFT_TICK, duration_to_ticks};
 use crate::server::StartError;
 use crate::server::options::{NodeOptions, Repair};
-use crate::wire::handshake::NodeProcess;
-use crate::wire::hello::MemberHello;
+use crate::wire::hello::{MemberHello, NodeProcess};
 
 /// The number of segments by which the log's data on disk may exceed twice the log's bound before it triggers a
 /// snapshot. A compaction deletes only whole segments, so it may leave this much behind.
@@ -111,18 +110,14 @@ pub(super) fn initial_hello<F: Fs>(
     boot: u64,
     bootstrap: &BootstrapEntry,
     limits: &Limits,
+    entropy: &RunEntropy,
 ) -> Result<MemberHello, StartError> {
+    let process = NodeProcess { id: entropy.process_id, address: options.advertised_address() };
     Ok(MemberHello {
-        protocol_min: Version::PROTOCOL,
-        protocol_max: Version::PROTOCOL,
-        features: 0,
-        cluster: bootstrap.cluster,
-        node: NodeId(options.config.id),
-        disk: wal.disk_id(),
-        boot,
-        group: 0,
+        declines_leadership: options.no_lead,
         bootstrap: bootstrap.hash().map_err(bootstrap_error)?,
         settings_text: describe_settings(&bootstrap.voters, limits),
+        ..MemberHello::new(bootstrap.cluster, NodeId(options.config.id), wal.disk_id(), boot, process)
     })
 }
 
@@ -135,10 +130,9 @@ pub(super) fn membership_settings(
     entropy: &RunEntropy,
 ) -> MembershipSettings {
     let config = &options.config;
-    let process = NodeProcess { id: entropy.process_id, address: options.advertised_address() };
 
     MembershipSettings {
-        local: LocalHandshake { hello, process, peers: options.members(), join: options.seed_addresses() },
+        local: LocalHandshake { hello, peers: options.members(), join: options.seed_addresses() },
         listen: options.kind.is_member().then_some(config.listen),
         listed: options.listed_members.iter().map(|(id, _)| NodeId(*id)).collect(),
         dir: config.dir.display().to_string(),

@@ -5,7 +5,7 @@
 
 use std::fmt::Debug;
 
-use raftmap_storage::types::{DiskId, Index, NodeId, Position};
+use raftmap_storage::types::{ClusterId, DiskId, Index, NodeId, Position};
 
 use super::{check_request, check_response, hex, sample_status};
 use crate::codec::fields::{self, Tagged};
@@ -21,7 +21,9 @@ use crate::wire::cluster::{
     BootstrapState, ClusterInfo, ClusterInitRequest, ClusterUuid, InitialMember, RestoredCopy,
     RestoredCopyRequest,
 };
+use crate::wire::hello::{ClusterIdLocation, MemberHello, NodeProcess, ReceiverInfo};
 use crate::wire::members::{MemberRole, MemberStatus, Members, NodeInfo};
+use crate::wire::notes::PeerNote;
 use crate::wire::protocol::RELEASE;
 use crate::wire::quota::{Quota, QuotaSource};
 use crate::wire::report::NodeReport;
@@ -30,6 +32,7 @@ use crate::wire::sharing::{
     FRAME_HEADER_BYTES, GuestHello, HostViews, HostWelcome, Urgency, ViewWish, decode_answer, encode_answer,
 };
 use crate::wire::software::{AuthorityId, LoadedAuthorities};
+use crate::wire::table_report::MemberTableReport;
 use crate::wire::{WireError, tagged};
 
 const DISK: DiskId = DiskId([0xd3; 16]);
@@ -88,6 +91,60 @@ fn check_hello<T: Debug + PartialEq>(
     assert_eq!(decode(bytes), Ok(hello));
     assert!((0..bytes.len()).all(|cut| decode(&bytes[..cut]).is_err()));
     assert!(decode(&[bytes, &[0]].concat()).is_err(), "a byte too many");
+}
+
+#[track_caller]
+fn check_note(note: PeerNote, golden: &str) {
+    let bytes = note.encode().unwrap();
+    assert_eq!(hex(&bytes), golden);
+    assert_eq!(PeerNote::decode(&bytes), Ok(Some(note)));
+}
+
+#[test]
+fn a_members_hello_and_its_report_of_tables_have_their_golden_bytes() {
+    let process = NodeProcess { id: 7, address: address() };
+    let connected = Some((process.clone(), DISK));
+    let receiver =
+        ReceiverInfo { disk: Some(DISK), known_disk: Some(DISK), address: Some(address()), connected };
+    let known = nested(
+        15,
+        "",
+        &check(&receiver, "05 0000 011101DISK 021101DISK 03050103613a31 0416010703613a31DISK"),
+    );
+
+    use ClusterIdLocation::{Configuration, Entry, Replacement};
+    for (location, code) in [(Entry, 0), (Configuration, 1), (Replacement, 2)] {
+        let hello = MemberHello {
+            memory: Some(300),
+            declines_leadership: true,
+            has_log: true,
+            bootstrap: [7; 32],
+            settings_text: "s".into(),
+            cluster_id: Some((id(), location)),
+            configured_id: Some(id()),
+            parent_id: Some(id()),
+            multi_voter_configuration: Some(Position::new(9, 2)),
+            receiver: receiver.clone(),
+            ..MemberHello::new(ClusterId([0xab; 16]), NodeId(2), DISK, 4, process.clone())
+        };
+        let golden = format!(
+            "10 0000 0110ID 020102 0310DISK 040104 05050703613a31 060401fb2c01 070101 080101 0920HASH 0a020173 \
+             0b1201ID0{code} 0c1101ID 0d1101ID 0e03010902 {known}"
+        );
+        let fields = check(&hello, &golden);
+        check_hello(hello.clone(), &hello.encode().unwrap(), MemberHello::decode, (b"", &fields));
+        check_note(PeerNote::Handshake(Box::new(hello)), &format!("00{fields}"));
+    }
+
+    let report = MemberTableReport {
+        base: 5,
+        map_bytes: Some(6),
+        disk_space: Some(7),
+        is_low_on_space: true,
+        damaged_at: Some(8),
+    };
+    let fields = check(&report, "06 0000 010105 02020106 03020107 040101 05020108");
+    check_note(PeerNote::Tables(report), &format!("03{fields}"));
 }
 
 #[test]

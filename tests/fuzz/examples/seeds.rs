@@ -11,14 +11,13 @@ use raftmap::kv::{
     ReadSnapshotResponse, ReadSnapshotSelection, Reply, RequestId, SCAN_PAGE_PAIRS_MAX, Scan, SelectedKey,
     SessionId, SessionOwner, Versioned, Write,
 };
-use raftmap::raft::Version;
 use raftmap::raft::entry::{ENCODED_LIMITS_BYTES_MAX, VOTERS_MAX};
 use raftmap::raft::{Append, AppendOutcome, Message, MessageBody, entry};
 use raftmap::wire::client::{
     ClientHello, Query, Refusal, RequestBody, Response, ResponseBody, ServerTiming, ServerWelcome,
     encode_request, encode_response,
 };
-use raftmap::wire::hello::MemberHello;
+use raftmap::wire::hello::{MemberHello, NodeProcess};
 use raftmap::wire::peer::{self, ENTRIES_PER_MESSAGE_MAX, SnapshotAnnouncement};
 use raftmap::wire::sharing::{
     FRAME_HEADER_BYTES, GuestHello, HostViews, HostWelcome, ViewWish, encode_answer,
@@ -182,17 +181,11 @@ fn messages() {
     let snapshot = SnapshotId { position: Position::new(8, 2), length: 1000, digest: [9; 32] };
     let announcement = SnapshotAnnouncement { term: Term(3), snapshot, membership: membership.clone() };
     save("message", "announcement", &[&[1], &announcement.encode().unwrap()]);
+    let process = NodeProcess { id: 7, address: "a:1".parse().unwrap() };
     let hello = MemberHello {
-        protocol_min: Version(1),
-        protocol_max: Version(1),
-        features: 0,
-        cluster: ClusterId([1; 16]),
-        node: NodeId(2),
-        disk: DiskId([2; 16]),
-        boot: 300,
-        group: 0,
         bootstrap: [3; 32],
         settings_text: "nodes 1 2 3".into(),
+        ..MemberHello::new(ClusterId([1; 16]), NodeId(2), DiskId([2; 16]), 300, process)
     };
     save("message", "hello", &[&[2], &hello.encode().unwrap()]);
     save("message", "client_hello", &[&[3], &ClientHello::CURRENT.encode().unwrap()]);

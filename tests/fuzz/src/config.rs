@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::raft::Version;
 use raftmap::raft::membership::configuration::{ClusterUuid, Configuration, Member, Role};
 use raftmap::raft::membership::request::JoinerWantedRole;
 use raftmap::raft::{PersistedRaftState, Raft};
@@ -14,8 +13,7 @@ use raftmap::replica::membership::{
     LocalHandshake, Membership, MembershipSettings, NewCluster, PeerAdmission, RecoveredMembership,
 };
 use raftmap::settings::{Limits, Timing};
-use raftmap::wire::handshake::{Handshake, NodeProcess};
-use raftmap::wire::hello::MemberHello;
+use raftmap::wire::hello::{MemberHello, NodeProcess};
 use raftmap::{NodeConfig, NodeOptions};
 use raftmap_net::identity::read_certificate;
 use raftmap_net::{CertificateName, CertificateRole};
@@ -168,17 +166,15 @@ fn item(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
 
 /// Two members exchange hellos. Input: the fields of the first, and how the second differs.
 fn hellos(mut input: Input<'_>) {
+    let id =
+        |input: &mut Input<'_>| input.coin().then(|| ClusterUuid::from_bytes([input.below(3) as u8 + 1; 16]));
+    let process = NodeProcess { id: 1, address: "a:1".parse().unwrap() };
+    let (cluster, disk) = (ClusterId([input.byte(); 16]), DiskId([input.byte(); 16]));
     let ours = MemberHello {
-        protocol_min: Version(input.below(4) as u32),
-        protocol_max: Version(Version::PROTOCOL.0 + input.below(4) as u32),
-        features: input.number(),
-        cluster: ClusterId([input.byte(); 16]),
-        node: NodeId(input.number()),
-        disk: DiskId([input.byte(); 16]),
-        boot: input.number(),
-        group: input.number(),
+        configured_id: id(&mut input),
         bootstrap: [input.byte(); 32],
         settings_text: String::from_utf8_lossy(input.take(20)).into_owned(),
+        ..MemberHello::new(cluster, NodeId(input.number()), disk, input.number(), process)
     };
     let mut theirs = ours.clone();
     let authenticated = NodeId(input.number());
@@ -191,42 +187,32 @@ fn hellos(mut input: Input<'_>) {
     if differs & 2 != 0 {
         theirs.bootstrap[input.below(32)] ^= flip;
     }
-    if differs & 4 != 0 {
-        theirs.group ^= u64::from(flip);
-    }
-    if differs & 8 != 0 {
-        (theirs.protocol_min, theirs.protocol_max) =
-            (Version(input.number() as u32), Version(input.number() as u32));
-    }
-    theirs.features = input.number();
+    (theirs.configured_id, theirs.has_log) = (id(&mut input), input.coin());
     let bytes = theirs.encode().unwrap();
     assert_eq!(MemberHello::decode(&bytes).as_ref(), Ok(&theirs));
     let admission = admission(&ours, authenticated);
     let ours = admission.hello_for(authenticated);
-    let speak = theirs.protocol_min <= ours.protocol_max && ours.protocol_min <= theirs.protocol_max;
     // If both hellos carry the origin of their log, the origins must match. If neither does, the bootstrap entries must match,
     // unless one of the logs is empty.
-    let same_log = match (ours.cluster_id_fingerprint(), theirs.cluster_id_fingerprint()) {
+    let same_log = match (ours.configured_id, theirs.configured_id) {
         (Some(ours), Some(theirs)) => ours == theirs,
-        (None, None) => differs & 2 == 0 || !ours.has_log() || !theirs.has_log(),
+        (None, None) => differs & 2 == 0 || !ours.has_log || !theirs.has_log,
         _ => true,
     };
-    let welcome = theirs.node == authenticated && differs & 5 == 0 && same_log && speak;
+    let welcome = theirs.node == authenticated && differs & 1 == 0 && same_log;
 
-    // Without a cluster id in the extension, the hello decides.
+    // The hello has no committed cluster id, so the weaker evidence decides.
     let socket = SocketAddr::from(([127, 0, 0, 1], 1));
-    let mut handshake = Handshake { hello: theirs.clone(), ..admission.handshake_for(authenticated, socket) };
-    handshake.extension.cluster_id = None;
-    let contact = admission.wrap_peer_handshake(authenticated, socket, Some(socket.into()), handshake);
+    let contact = admission.wrap_peer_handshake(authenticated, socket, Some(socket.into()), theirs.clone());
     let refused = admission.check_new_connection(&contact);
     assert_eq!(refused.is_ok(), welcome, "{refused:?}: {ours:?} meets {theirs:?}");
 }
 
 /// The admission of a node with this hello. Its log is empty, or has the hello's origin and `peer` among its voters.
 fn admission(hello: &MemberHello, peer: NodeId) -> Arc<PeerAdmission> {
-    let configuration = hello.cluster_id_fingerprint().map(|mark| {
+    let configuration = hello.configured_id.map(|id| {
         let mut origin = [0; 32];
-        origin[..4].copy_from_slice(&(mark as u32).to_be_bytes());
+        origin[..16].copy_from_slice(&id.to_bytes());
         (
             Index(0),
             Arc::new(Configuration {
@@ -241,10 +227,9 @@ fn admission(hello: &MemberHello, peer: NodeId) -> Arc<PeerAdmission> {
         ..PersistedRaftState::default()
     };
     let mut raft = Raft::new(raft_step::config(&mut Input::new(&[])), restored).unwrap();
-    let process = NodeProcess { id: 1, address: "a:1".parse().unwrap() };
     let settings = MembershipSettings {
         listen: None,
-        local: LocalHandshake { hello: hello.clone(), process, peers: [].into(), join: Vec::new() },
+        local: LocalHandshake { hello: hello.clone(), peers: [].into(), join: Vec::new() },
         listed: [].into(),
         dir: String::new(),
         wanted_role: JoinerWantedRole::Copy,

@@ -16,8 +16,8 @@ use raftmap::wire::client::{
     ClientHello, Leadership, RequestBody, ResponseBody, ServerHistory, ServerTiming, ServerWelcome,
     decode_request, decode_response, encode_request, encode_response,
 };
-use raftmap::wire::handshake::{Handshake, PeerNote};
 use raftmap::wire::hello::MemberHello;
+use raftmap::wire::notes::PeerNote;
 use raftmap::wire::pack;
 use raftmap::wire::peer::{self, ENTRIES_PER_MESSAGE_MAX, SnapshotAnnouncement};
 use raftmap::wire::sharing::{FRAME_HEADER_BYTES, GuestHello, HostAnswer, decode_answer, encode_answer};
@@ -43,12 +43,19 @@ pub(crate) fn message(data: &[u8]) {
     match kind {
         192.. => check_generated_peer_message(bytes),
         128.. => check_generated_messages(Input::new(bytes)),
-        10 => check(bytes, 2, PeerNote::decode, PeerNote::encode, |_| ()),
+        10 => note(bytes),
         11 => state_file(bytes),
         12 => packed(bytes),
         13 => sharing(bytes),
         _ => read(kind % 10, bytes),
     }
+}
+
+/// Decodes `bytes` as a note. The kind 200 stands for every note that is skipped.
+fn note(bytes: &[u8]) {
+    let encode =
+        |note: &Option<PeerNote>| note.as_ref().map_or(Ok(Bytes::from_static(&[200])), PeerNote::encode);
+    check_non_canonical(bytes, FIELDS, PeerNote::decode, encode, |_| ());
 }
 
 /// Decodes `bytes` as a guest's hello, and as its host's answer.
@@ -75,14 +82,9 @@ fn read(kind: u8, bytes: &[u8]) {
     match kind {
         0 => check_peer_message(bytes),
         1 => check(bytes, 2, SnapshotAnnouncement::decode, SnapshotAnnouncement::encode, announcement_limits),
-        2 => {
-            check(bytes, 2, MemberHello::decode, MemberHello::encode, |hello| {
-                assert!(hello.settings_text.len() < bytes.len())
-            });
-            check(bytes, 2, Handshake::decode, Handshake::encode, |_| {
-                assert!(MemberHello::decode(bytes).is_err(), "a handshake has an extension");
-            });
-        }
+        2 => check_non_canonical(bytes, FIELDS, MemberHello::decode, MemberHello::encode, |hello| {
+            assert!(hello.settings_text.len() < bytes.len())
+        }),
         3 => check_non_canonical(bytes, FIELDS, ClientHello::decode, ClientHello::encode, |_| ()),
         4 => {
             check_non_canonical(bytes, FIELDS, ServerWelcome::decode, ServerWelcome::encode, |_| ());

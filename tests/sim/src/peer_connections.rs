@@ -10,7 +10,8 @@ use raftmap::replica::machine::ReplicaInput;
 use raftmap::replica::membership::{PeerAdmission, PeerEvent, PeerHandshake};
 use raftmap::server::io::inbox::InboxLane;
 use raftmap::storage::types::NodeId;
-use raftmap::wire::handshake::{Handshake, PeerNote};
+use raftmap::wire::hello::MemberHello;
+use raftmap::wire::notes::PeerNote;
 
 use crate::net::LinkEnd;
 use crate::setup::{node_address, node_index_of};
@@ -291,7 +292,7 @@ impl World {
         let bytes =
             speaker.handshake_for(id, node_address(node_index)).encode().expect("a handshake has bytes");
         self.trace.hash_bytes(&bytes);
-        let reported = Handshake::decode(&bytes).expect("the simulated network corrupts nothing");
+        let reported = MemberHello::decode(&bytes).expect("the simulated network corrupts nothing");
         self.admission(node_index).expect("it runs").wrap_peer_handshake(
             self.nodes[of].id(),
             node_address(of),
@@ -368,7 +369,9 @@ impl World {
         let bytes = note.encode().expect("a note has bytes");
         self.trace.hash_bytes(&bytes);
         let link = self.peer_connections_mut(to).links.get_mut(&own).expect("both ends stand");
-        link.notes.push_back(PeerNote::decode(&bytes).expect("the simulated network corrupts nothing"));
+        link.notes.push_back(
+            PeerNote::decode(&bytes).ok().flatten().expect("the simulated network corrupts nothing"),
+        );
         let number = link.number;
         let time = self
             .links

@@ -17,7 +17,7 @@ use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, NodeId};
 use raftmap::storage::{SpaceReclaimStep, Wal};
 use raftmap::wire::client::Response;
-use raftmap::wire::handshake::PeerNote;
+use raftmap::wire::notes::PeerNote;
 
 use crate::writer::SimLogWriter;
 

@@ -9,7 +9,7 @@ use quinn::{Connection, Endpoint};
 use raftmap::net::{issue_client, issue_node, new_cluster};
 use raftmap::settings::Timing;
 use raftmap::storage::model::ModelFs;
-use raftmap::wire::handshake::Handshake;
+use raftmap::wire::hello::MemberHello;
 use raftmap::{Clerk, Node};
 use support::{DEADLINE, Member, Nodes, THREE_IDS, pause};
 
@@ -25,7 +25,7 @@ pub(crate) struct Arena {
     /// The attacks are what may hold these nodes up, not the machine's disk.
     pub(crate) disks: BTreeMap<u64, ModelFs>,
     /// What each member that does not run has said of itself before it stopped.
-    pub(crate) last_handshakes: BTreeMap<u64, Handshake>,
+    pub(crate) last_handshakes: BTreeMap<u64, MemberHello>,
     /// The attackers' port.
     pub(crate) endpoint: Endpoint,
 }
@@ -66,14 +66,14 @@ impl Arena {
     }
 
     /// The handshake that node `of` sends to node `to`. It does so even if it refuses the caller's hello.
-    async fn read_handshake(&self, of: u64, to: u64) -> Handshake {
+    async fn read_handshake(&self, of: u64, to: u64) -> MemberHello {
         let read = async |connection: &Connection| {
             let (mut send, mut recv) = connection.open_bi().await.ok()?;
             send.write_all(&frame(HELLO, b"")).await.ok()?;
             read_frame(&mut recv).await
         };
         let (_, bytes) = self.exchange("a handshake", (&format!("n{to}"), PEER_ALPN, of), read).await;
-        Handshake::decode(&bytes).unwrap()
+        MemberHello::decode(&bytes).unwrap()
     }
 
     /// The directory of the authority `ca`, of the client `eve`, or of a node such as `n1`.

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, RecvStream, SendStream};
-use raftmap::raft::Version;
 use raftmap::raft::{Append, AppendOutcome, Greeting, Message, MessageBody};
 use raftmap::wire::cluster::CommittedEntryFingerprint;
-use raftmap::wire::handshake::{Handshake, HandshakeExtension, PeerNote};
 use raftmap::wire::hello::MemberHello;
+use raftmap::wire::notes::PeerNote;
+use raftmap::wire::protocol::RELEASE;
 use raftmap::wire::{FRAME_KIND_GREETING, FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT, peer};
+use raftmap_net::Identity;
 use raftmap_storage::snapshot::file_name;
 use raftmap_storage::types::{ClusterId, Entry, Index, NodeId, Position, SnapshotId, StaticMembership, Term};
 use support::{eventually, pause};
@@ -19,6 +20,7 @@ use support::{eventually, pause};
 use super::arena::Arena;
 use super::run_under_attack;
 use crate::bare::{HELLO, PEER_ALPN, expect_close_reason, frame, read_frame};
+use crate::endpoints::{TransportPlan, runtime};
 
 const SNAPSHOT_OFFER: u8 = 4;
 const SNAPSHOT_ACCEPT: u8 = 5;
@@ -36,12 +38,8 @@ struct HostilePeer {
 }
 
 /// The handshake of node 1 as it last ran, without what it knew of the receiver.
-fn valid_handshake(arena: &Arena) -> Handshake {
-    let Handshake { hello, extension } = arena.last_handshakes[&1].clone();
-    Handshake {
-        hello: hello.with_receiver_disk(None),
-        extension: HandshakeExtension { receiver: Default::default(), ..extension },
-    }
+fn valid_handshake(arena: &Arena) -> MemberHello {
+    MemberHello { receiver: Default::default(), ..arena.last_handshakes[&1].clone() }
 }
 
 /// [`Arena::exchange`] as node 1, once node `to` has accepted its hello.
@@ -49,9 +47,20 @@ async fn exchange_as_member<T>(
     arena: &Arena,
     to: u64,
     description: &str,
+    steps: impl AsyncFnMut(HostilePeer) -> Option<T>,
+) -> T {
+    exchange_after_hello(arena, to, description, &valid_handshake(arena).encode().unwrap(), steps).await
+}
+
+/// [`exchange_as_member`], with these bytes as the hello.
+async fn exchange_after_hello<T>(
+    arena: &Arena,
+    to: u64,
+    description: &str,
+    hello: &[u8],
     mut steps: impl AsyncFnMut(HostilePeer) -> Option<T>,
 ) -> T {
-    let hello = frame(HELLO, &valid_handshake(arena).encode().unwrap());
+    let hello = frame(HELLO, hello);
     let greeted = async |connection: &Connection| {
         let (mut send, mut recv) = connection.open_bi().await.ok()?;
         send.write_all(&hello).await.ok()?;
@@ -129,28 +138,17 @@ impl HostilePeer {
 #[test]
 fn an_incompatible_hello_is_refused_with_a_reason() {
     run_under_attack(&[2, 3], async |arena| {
-        let Handshake { hello: sound, extension } = valid_handshake(arena);
-        let with = |hello| Handshake { hello, extension: extension.clone() }.encode().unwrap();
-        let too_old = MemberHello { protocol_min: Version(1), protocol_max: Version(5), ..sound.clone() };
-        let too_new =
-            MemberHello { protocol_min: Version(8), protocol_max: Version(u32::MAX), ..sound.clone() };
+        let sound = valid_handshake(arena);
+        let with = |hello: MemberHello| hello.encode().unwrap();
         let another_id = "000102030405060708090a0b0c0d0e0f".parse().unwrap();
-        let cluster_id = extension.cluster_id.map(|(_, location)| (another_id, location));
-        let of_another_cluster = Handshake {
-            hello: sound.clone(),
-            extension: HandshakeExtension { cluster_id, ..extension.clone() },
-        };
+        let cluster_id = sound.cluster_id.map(|(_, location)| (another_id, location));
         let cases = [
             (
                 "certificate of node 1, hello of node 2",
                 with(MemberHello { node: NodeId(2), ..sound.clone() }),
             ),
             ("node 1 is of 0909", with(MemberHello { cluster: ClusterId([9; 16]), ..sound.clone() })),
-            ("000102030405060708090a0b0c0d0e0f", of_another_cluster.encode().unwrap()),
-            ("node 1 supports protocol 5 at most", too_old.encode().unwrap()),
-            ("needs protocol 7: restart node 1", with(too_old)),
-            ("upgrade node 2", with(too_new)),
-            ("we are group 0", with(MemberHello { group: u64::MAX, ..sound })),
+            ("000102030405060708090a0b0c0d0e0f", with(MemberHello { cluster_id, ..sound })),
         ];
         for (message, hello) in cases {
             let before = arena.stats(2).refused;
@@ -166,16 +164,98 @@ fn an_incompatible_hello_is_refused_with_a_reason() {
     });
 }
 
+#[test]
+fn a_member_of_a_later_release_with_unknown_fields_notes_and_frames_stays_connected() {
+    run_under_attack(&[2, 3], async |arena| {
+        // After the protocol and the release comes the number of fields. One more follows them, with the tag 200.
+        let sound = valid_handshake(arena).encode().unwrap();
+        let [count, fields @ ..] = &sound[2 + RELEASE.len()..] else { panic!("the hello has no fields") };
+        let fields = [&[count + 1], fields, b"\xc8\x03new"].concat();
+        let hello = [b"\x08\x060.99.0", &fields[..]].concat();
+
+        let news = [
+            frame(FRAME_KIND_PEER_NOTE, &[&[0], &fields[..]].concat()),
+            frame(FRAME_KIND_PEER_NOTE, b"\x03\x01\xc8\x03new"),
+            frame(FRAME_KIND_PEER_NOTE, b"\x63a new note"),
+            frame(99, b"a new message"),
+        ];
+        let tell_news = async |mut later: HostilePeer| {
+            later.send.write_all(&news.concat()).await.ok()?;
+            later.wait_until_processed(1).await
+        };
+        exchange_after_hello(arena, 2, "a later release", &hello, tell_news).await;
+        assert_eq!(arena.stats(2).malformed, 0);
+    });
+}
+
+/// The start of a hello of release 0.9.0: its oldest and its newest protocol, and its flags.
+const HELLO_OF_0_9: &[u8] = &[7, 7, 1];
+
+fn protocol_refusal(theirs: &str, later: &str) -> String {
+    format!(
+        "node 1 runs raftmap {theirs}, and node 2 runs raftmap {RELEASE}, which speaks another protocol: restart all members \
+         and clients with raftmap {later}"
+    )
+}
+
+#[test]
+fn a_member_of_another_protocol_gets_no_hello_but_a_refusal_with_both_releases() {
+    let dropped = |theirs| protocol_refusal(theirs, RELEASE) + " (support for the old protocol was dropped)";
+    let cases: [(&[u8], &[u8], _); 4] = [
+        (PEER_ALPN, HELLO_OF_0_9, dropped("0.9.0")),
+        (PEER_ALPN, &[2, 6, 0], dropped("0.8.0")),
+        (b"raftmap-peer/1", &[1, 2, 0], dropped("0.7.0 or earlier")),
+        (PEER_ALPN, b"\x09\x051.2.3???", protocol_refusal("1.2.3", "1.2.3")),
+    ];
+    run_under_attack(&[2, 3], async |arena| {
+        for (alpn, hello, refusal) in &cases {
+            let greet = async |connection: &Connection| {
+                let (mut send, mut recv) = connection.open_bi().await.ok()?;
+                send.write_all(&frame(HELLO, hello)).await.ok()?;
+                assert_eq!(read_frame(&mut recv).await, None, "the member could not read a hello");
+                expect_close_reason(connection, refusal).await
+            };
+            arena.exchange(refusal, ("n1", alpn, 2), greet).await;
+        }
+    });
+}
+
+#[test]
+fn a_member_that_finds_only_an_earlier_release_at_its_peers_says_so_and_keeps_running() {
+    let runtime = runtime();
+    let mut arena = runtime.block_on(Arena::start(&[2, 3], support::TIMING));
+    let mut old = TransportPlan::new(Identity::load(&arena.path("n1")).unwrap(), arena.nodes.address(1), &[]);
+    old.hello = HELLO_OF_0_9.into();
+    let _old = old.start(&runtime);
+
+    runtime.block_on(async move {
+        arena.nodes.shutdown(3).await;
+        eventually("the refusal in the report", async || {
+            let report = arena.nodes[2].node.monitor().report().await.expect("the node runs");
+            let waits_for = report.node_info.and_then(|info| info.waits_for).unwrap_or_default();
+            if waits_for.contains(&protocol_refusal("0.9.0", RELEASE)) { Ok(()) } else { Err(waits_for) }
+        })
+        .await;
+    });
+}
+
 /// Node 2 refuses a handshake that cannot be read, and ends the connection of such a note. Notes that can be read and are
 /// absurd move nothing.
 #[test]
 fn malformed_handshakes_and_notes_close_their_connection() {
     run_under_attack(&[2, 3], async |arena| {
-        let sound = valid_handshake(arena).hello.encode().unwrap();
-        // Process 7, at an address of 2^63 bytes.
-        let endless = [&sound[..], &[7, 253], &(1_u64 << 63).to_le_bytes()].concat();
+        let sound = valid_handshake(arena).encode().unwrap();
+        // One field, of 2^63 bytes.
+        let endless_field = [&[1, 1, 253][..], &(1_u64 << 63).to_le_bytes()].concat();
+        let endless = [&sound[..2 + RELEASE.len()], &endless_field].concat();
         let too_long = vec![0; 64 * 1024 + 1];
-        let handshakes = [vec![], vec![0xFF; 300], sound.to_vec(), [&sound[..], &[0]].concat(), endless];
+        let handshakes = [
+            vec![],
+            vec![0xFF; 300],
+            sound[..sound.len() - 1].to_vec(),
+            [&sound[..], &[0]].concat(),
+            endless,
+        ];
         let mark = CommittedEntryFingerprint { position: Position::new(u64::MAX, u64::MAX), checksum: 0 };
         let absurd = [
             PeerNote::CompareMark(mark),
@@ -185,15 +265,15 @@ fn malformed_handshakes_and_notes_close_their_connection() {
             PeerNote::Handshake(Box::new(valid_handshake(arena))),
         ];
         let compare = absurd[0].encode().unwrap();
-        let in_a_note = [&[0], &sound[..], &[1, 7, 253], &(1_u64 << 63).to_le_bytes()].concat();
+        let in_a_note = [&[0], &endless_field[..]].concat();
         let notes = [
             vec![],
-            vec![9],
+            vec![6],
             compare[..3].to_vec(),
             [&compare[..], &[0]].concat(),
             in_a_note,
-            // A handshake without its extension.
-            [&[0], &sound[..], &[0]].concat(),
+            // A hello without fields.
+            vec![0, 0],
             too_long.clone(),
         ];
         for (number, bytes) in handshakes.iter().enumerate() {
@@ -201,7 +281,7 @@ fn malformed_handshakes_and_notes_close_their_connection() {
                 let (mut send, mut recv) = connection.open_bi().await.ok()?;
                 send.write_all(&frame(HELLO, bytes)).await.ok()?;
                 let (_, theirs) = read_frame(&mut recv).await?;
-                Handshake::decode(&theirs).unwrap();
+                MemberHello::decode(&theirs).unwrap();
                 let (_, verdict) = read_frame(&mut recv).await?;
                 assert!(verdict.starts_with(b"malformed hello"), "handshake {number}: {verdict:?}");
                 // As if it had been admitted.

@@ -1,9 +1,8 @@
 //! The text and JSON of `raftmap status`, from made-up reports.
 
-use raftmap::admin::cluster_status::find_leader;
+use raftmap::admin::cluster_status::{AuthorityId, LoadedAuthorities, find_leader};
 use raftmap::cluster::{ClusterInfo, ClusterUuid, MemberRole, NodeInfo, NodeStatus};
 use raftmap::storage::types::{DiskId, Index, NodeId, Term};
-use raftmap::wire::software::{AuthorityId, LoadedAuthorities};
 use serde_json::json;
 
 use super::*;

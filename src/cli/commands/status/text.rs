@@ -10,11 +10,9 @@
 //!
 //! A report may lack the parts that did not arrive in time. The nodes may disagree, so cluster-wide facts are taken from
 //! the leader, or else from the node with the newest configuration.
-//!
-//! The *cluster version* is the set of features that all members have agreed on.
 
 use raftmap::admin::cluster_status::{
-    NodeStatusRow, bootstrap_state_labels, cluster_version, entries_behind_leader, find_leader,
+    CLUSTER_VERSION, NodeStatusRow, bootstrap_state_labels, entries_behind_leader, find_leader,
     map_bytes_and_quota, newest_members, responding_nodes, role_in_configuration, servers_by_cluster_id,
 };
 use raftmap::cluster::{BootstrapState, Members, NodeStatus};
@@ -60,7 +58,7 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
     lines.extend(tables::table_status_lines(rows));
 
     // The cluster version, the members' software, and any change of membership.
-    lines.extend(cluster_version_line(rows, members));
+    lines.extend(cluster_version_line(members));
     lines.extend(software::release_and_ca_lines(rows));
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
 
@@ -83,11 +81,11 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
 
 /// Returns the line with the cluster version and the number of voters that may fail. Returns `None` if no node has
 /// reported the members.
-fn cluster_version_line(rows: &[NodeStatusRow], members: &Members) -> Option<String> {
+fn cluster_version_line(members: &Members) -> Option<String> {
     if members.level == 0 {
         return None;
     }
-    Some(format!("cluster version {}; {}", cluster_version(rows, members), fault_tolerance_text(members)))
+    Some(format!("cluster version {CLUSTER_VERSION}; {}", fault_tolerance_text(members)))
 }
 
 /// Returns what each node says about itself: that it has *quarantined* its data directory (set corrupt or stale files

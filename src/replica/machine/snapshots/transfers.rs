@@ -26,7 +26,7 @@ use super::configuration_at;
 use crate::raft::{Incarnation, Raft};
 use crate::replica::machine::{BackgroundJob, Replica, ReplicaEnvironment};
 use crate::replica::transfers::{Recipient, RepairStep, Transfer};
-use crate::wire::handshake::PeerNote;
+use crate::wire::notes::PeerNote;
 use crate::wire::table_report::MemberTableReport;
 
 impl Replica {

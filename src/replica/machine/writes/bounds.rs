@@ -26,10 +26,10 @@ use crate::kv::{FootprintGrowth, Proposal, Request, StateMachine, WriteRef};
 use crate::raft::ProposeError;
 use crate::replica::bounds::{BoundsView, Disks, Resources, Verdict, Voter};
 use crate::replica::machine::{Replica, ReplicaEnvironment, Requester};
+use crate::replica::membership::marked_size;
 use crate::replica::tables::ChangeOutlook;
 use crate::wire::client::{Refusal, response_for_outcome};
 use crate::wire::quota::Quota;
-use crate::wire::table_report::marked_size;
 
 /// The quota is updated at every tick. With up to this many voters, that allocates nothing.
 const USUAL_VOTERS_MAX: usize = 7;

@@ -81,7 +81,7 @@ impl AddressEvidence<'_> {
     /// Returns the claim that this node is at the address that it advertises.
     pub(super) fn own_address_claim(&self) -> Claim<'_> {
         let own = &self.admission.local;
-        Claim { id: own.hello.node, address: &own.process.address, liveness: Liveness::ThisNode }
+        Claim { id: own.hello.node, address: &own.hello.process.address, liveness: Liveness::ThisNode }
     }
 
     /// Returns the claim that a member is at its listed address. Returns `None` if the member has no such address, or
@@ -126,7 +126,7 @@ impl AddressEvidence<'_> {
 
 /// Returns the claim that a connected peer is at the address that it advertises.
 fn advertised_claim(peer: &PeerHandshake) -> Claim<'_> {
-    Claim { id: peer.id, address: &peer.extension().process.address, liveness: Liveness::Connected(peer) }
+    Claim { id: peer.id, address: &peer.hello().process.address, liveness: Liveness::Connected(peer) }
 }
 
 /// Returns whether `node` has the [disk id](crate::replica::membership::peers) `disk`, or the wildcard that matches any
@@ -188,8 +188,8 @@ impl AddressEvidence<'_> {
     pub(super) fn fault_of_claim(&self, claim: Claim<'_>) -> Option<WrongAddress> {
         let AddressVerdict::Wrong(fault) = self.judge_claim(claim) else { return None };
         let is_advertised = match claim.liveness {
-            Liveness::ThisNode => *claim.address == self.admission.local.process.address,
-            Liveness::Connected(contact) => contact.extension().process.address == *claim.address,
+            Liveness::ThisNode => *claim.address == self.admission.local.hello.process.address,
+            Liveness::Connected(contact) => contact.hello().process.address == *claim.address,
             Liveness::Joining(_) => true,
             Liveness::Unknown => false,
         };

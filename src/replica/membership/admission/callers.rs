@@ -34,8 +34,8 @@ impl PeerAdmission {
         }
 
         // `receiver.disk` is this node's entry in the caller's configuration.
-        let has_cluster = contact.hello().cluster_id_fingerprint().is_some();
-        let omits_this_node = contact.extension().receiver.disk.is_none();
+        let has_cluster = contact.hello().configured_id.is_some();
+        let omits_this_node = contact.hello().receiver.disk.is_none();
         let is_stranger = has_cluster && omits_this_node;
         if !is_stranger {
             return Ok(());

@@ -4,7 +4,7 @@
 //! changed, for example once it has a log. The checks run in this order, and the first refusal counts:
 //!
 //! 1. The handshake must not prove that this node's own log is wrong (`fencing`).
-//! 2. The peer's version and settings must be compatible.
+//! 2. The peer must be the node that its certificate names, with this cluster's name.
 //! 3. The peer must belong to the same cluster (see below).
 //! 4. A node without a log admits only the cluster that it is meant to join (`callers`).
 //! 5. This process must not be a duplicate of one to which the peer is already connected (`duplicates`).
@@ -21,8 +21,6 @@
 //! - One side has no id yet. `without_id` then decides by weaker evidence.
 //! - An upgrade has replaced the id, and one side still reports the earlier id. See
 //!   [`PeerAdmission::is_id_replaced_by_upgrade`].
-//!
-//! The id is in the handshake's extension.
 //!
 //! # Refusals
 //!
@@ -42,8 +40,7 @@ use raftmap_storage::types::NodeId;
 use super::{PeerAdmission, without_id};
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 use crate::replica::membership::peers::{HandshakeRefusalCause, PeerHandshake};
-use crate::wire::handshake::{ClusterIdLocation, Handshake, HandshakeExtension};
-use crate::wire::hello::MemberHello;
+use crate::wire::hello::{ClusterIdLocation, MemberHello};
 
 /// Why a handshake is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,7 +65,7 @@ impl PeerAdmission {
         id: NodeId,
         socket: SocketAddr,
         dialled_address: Option<Address>,
-        handshake: Handshake,
+        handshake: MemberHello,
     ) -> PeerHandshake {
         // Clients are redirected to this address, and may have no IPv6.
         let socket = raftmap_net::listen::unmapped(socket);
@@ -95,7 +92,7 @@ impl PeerAdmission {
         let theirs = contact.hello();
 
         // A restored copy passes for an empty node, but must not be given another log.
-        if self.log.restored_copy.is_some() && theirs.has_log() {
+        if self.log.restored_copy.is_some() && theirs.has_log {
             return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
                 "node {own} was restored and waits for init, but node {peer} belongs to a cluster: to join that cluster, start \
                  node {own} with a new data directory; to replace it, stop node {peer}",
@@ -111,8 +108,6 @@ impl PeerAdmission {
         }
 
         // Check 2.
-        ours.check_version(theirs)
-            .map_err(|message| HandshakeRefusalCause::OtherVersion.with_message(message))?;
         ours.check_compatible(theirs, contact.id)
             .map_err(|message| HandshakeRefusalCause::Incompatible.with_message(message))?;
 
@@ -162,12 +157,11 @@ impl PeerAdmission {
 
     /// Compares this node's committed cluster id with the id in the peer's handshake.
     fn compare_cluster_ids(&self, contact: &PeerHandshake) -> IdComparison {
-        let extension = contact.extension();
-        let (Some(our_id), Some((their_id, _))) = (self.log.cluster_id, extension.cluster_id) else {
+        let (Some(our_id), Some((their_id, _))) = (self.log.cluster_id, contact.hello().cluster_id) else {
             return IdComparison::Unknown;
         };
 
-        if our_id == their_id || self.is_id_replaced_by_upgrade(contact, extension) {
+        if our_id == their_id || self.is_id_replaced_by_upgrade(contact) {
             IdComparison::Same
         } else {
             IdComparison::Different { our_id, their_id }
@@ -182,14 +176,14 @@ impl PeerAdmission {
     /// 3. A member that lags still reports A, while the others report B.
     ///
     /// The two sides are one cluster if the configuration with B lists the data directory that reports A.
-    fn is_id_replaced_by_upgrade(&self, contact: &PeerHandshake, extension: &HandshakeExtension) -> bool {
+    fn is_id_replaced_by_upgrade(&self, contact: &PeerHandshake) -> bool {
         use ClusterIdLocation::{Configuration, Entry, Replacement};
 
         let Some((_, ours)) = self.log.cluster_id_with_location() else { return false };
-        let Some((_, theirs)) = extension.cluster_id else { return false };
+        let Some((_, theirs)) = contact.hello().cluster_id else { return false };
         match (ours, theirs) {
             // This node reports A. `receiver.disk` is the data directory that the peer's configuration lists for it.
-            (Entry, Replacement) => extension.receiver.disk == Some(self.local.hello.disk),
+            (Entry, Replacement) => contact.hello().receiver.disk == Some(self.local.hello.disk),
             // The peer reports A, and this node has the configuration with B.
             (Replacement, Entry) => self.log.newest.contains_incarnation(contact.incarnation()),
             (Entry | Configuration | Replacement, _) => false,

@@ -70,7 +70,7 @@ impl PeerAdmission {
             return None;
         }
 
-        let address = &contact.extension().process.address;
+        let address = &contact.hello().process.address;
         can_be_dialled(address).then_some(address)
     }
 
@@ -79,7 +79,7 @@ impl PeerAdmission {
         let Some(member) = self.log.newest.member(self.local.hello.node) else { return false };
         let Some(listed) = &member.address else { return false };
 
-        let advertised = &self.local.process.address;
+        let advertised = &self.local.hello.process.address;
         listed != advertised && can_be_dialled(advertised)
     }
 }

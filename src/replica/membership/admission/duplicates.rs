@@ -11,7 +11,7 @@
 //! 3. The copy refuses node 3 as well (`Suspended`). Otherwise the original could form a quorum with node 2, and the
 //!    copy another quorum with node 3.
 //!
-//! A `contact` is a peer's handshake together with its connection. Its `extension()`
+//! A `contact` is a peer's handshake together with its connection. Its hello
 //! has what the peer knows about this node in the field `receiver`.
 
 use super::replacement::ConnectionChoice;
@@ -60,8 +60,8 @@ impl PeerAdmission {
 
     /// Returns the address of another process of this node's data directory, if the peer is connected to one.
     fn other_process_reported_by<'a>(&self, contact: &'a PeerHandshake) -> Option<&'a Address> {
-        let (process, disk) = contact.extension().receiver.connected.as_ref()?;
-        let is_duplicate = *disk == self.local.hello.disk && process.id != self.local.process.id;
+        let (process, disk) = contact.hello().receiver.connected.as_ref()?;
+        let is_duplicate = *disk == self.local.hello.disk && process.id != self.local.hello.process.id;
         is_duplicate.then_some(&process.address)
     }
 
@@ -80,14 +80,14 @@ impl PeerAdmission {
     /// Returns whether this process, rather than the other, is taken for the copy: it has only just started, or is not
     /// at the address that the peer's configuration lists for it.
     fn is_likely_the_copy(&self, contact: &PeerHandshake) -> bool {
-        let listed = contact.extension().receiver.address.as_ref();
-        let has_moved = listed.is_some_and(|listed| *listed != self.local.process.address);
+        let listed = contact.hello().receiver.address.as_ref();
+        let has_moved = listed.is_some_and(|listed| *listed != self.local.hello.process.address);
         has_moved || self.log.is_in_startup_check
     }
 
     /// Returns whether the peer advertises another address than this node's configuration lists for it.
     fn has_peer_moved(&self, contact: &PeerHandshake) -> bool {
         let listed = self.log.newest.member(contact.id).and_then(|member| member.address.as_ref());
-        listed.is_some_and(|listed| *listed != contact.extension().process.address)
+        listed.is_some_and(|listed| *listed != contact.hello().process.address)
     }
 }

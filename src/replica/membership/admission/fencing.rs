@@ -39,7 +39,7 @@
 
 use super::{HandshakeRefusal, HandshakeRefusalCause, PeerAdmission};
 use crate::replica::membership::peers::PeerHandshake;
-use crate::wire::hello::{DiskIdPrefix, MemberHello};
+use crate::wire::hello::MemberHello;
 
 impl PeerAdmission {
     /// Refuses a peer whose handshake, `contact`, proves that this node must stop. The caller acts on the refusal's
@@ -64,20 +64,19 @@ impl PeerAdmission {
         }
     }
 
-    /// Returns whether the peer's hello shows another cluster. This
-    /// is the fallback for when the full cluster ids cannot be compared: a hello has only a few bits of the id, its
-    /// *fingerprint*.
+    /// Returns whether the peer's configuration shows another cluster. This is the fallback for when either side knows of
+    /// no committed cluster id.
     fn hello_shows_other_cluster(&self, theirs: &MemberHello) -> bool {
-        if !self.log.has_log() || theirs.cluster_id_fingerprint().is_none() {
+        if !self.log.has_log() || theirs.configured_id.is_none() {
             return false;
         }
 
         // The peer may know this cluster by its committed id, or by the id in the newest configuration.
         let own_ids = [self.log.cluster_id, self.log.newest.cluster_id()];
-        let has_our_id = own_ids.into_iter().flatten().any(|id| theirs.matches_cluster_id(id));
+        let has_our_id = own_ids.into_iter().flatten().any(|id| theirs.configured_id == Some(id));
 
         // A peer that knows this very data directory has been in one cluster with it, whatever its id.
-        let knows_this_disk = theirs.receiver_disk() == Some(DiskIdPrefix::of(self.local.hello.disk));
+        let knows_this_disk = theirs.receiver.known_disk == Some(self.local.hello.disk);
         !has_our_id && !knows_this_disk
     }
 
@@ -113,7 +112,7 @@ fn check_no_successor(admission: &PeerAdmission, contact: &PeerHandshake) -> Res
 fn is_restored_from_us(admission: &PeerAdmission, contact: &PeerHandshake) -> bool {
     // A restored cluster reports the id of its original as `parent_id`. This node's own id counts even if it is not
     // known to be committed.
-    let Some(original) = contact.extension().parent_id else { return false };
+    let Some(original) = contact.hello().parent_id else { return false };
     admission.log.tentative_cluster_id() == Some(original)
 }
 
@@ -148,18 +147,18 @@ fn check_not_stale(admission: &PeerAdmission, contact: &PeerHandshake) -> Result
 /// Returns whether the peer is of this node's cluster, and has committed a later configuration with several voters that
 /// lists this node.
 fn has_cluster_grown(admission: &PeerAdmission, contact: &PeerHandshake) -> bool {
-    let extension = contact.extension();
+    let hello = contact.hello();
     let Some(their_cluster) = contact.handshake.cluster_id() else { return false };
     let is_our_cluster = admission.log.tentative_cluster_id() == Some(their_cluster);
 
     // Compare the log positions of the two configurations. The peer reports a position only if it has several voters.
-    let Some(theirs) = extension.multi_voter_configuration else { return false };
+    let Some(theirs) = hello.multi_voter_configuration else { return false };
     let ours = admission.log.newest_position();
     let is_later = (theirs.term, theirs.index) > (ours.term, ours.index);
 
     // The peer's configuration must list this node at its present address. A copy of the cluster that has grown
     // elsewhere has recorded another address first, and must not fence the original.
-    let lists_our_address = extension.receiver.address.as_ref() == Some(&admission.local.process.address);
+    let lists_our_address = hello.receiver.address.as_ref() == Some(&admission.local.hello.process.address);
 
     is_our_cluster && is_later && lists_our_address
 }
@@ -171,8 +170,8 @@ fn check_not_member_elsewhere(
     contact: &PeerHandshake,
 ) -> Result<(), HandshakeRefusal> {
     // A disk id is the random id of a data directory. The peer reports the disk id by which it knows this node.
-    let own_disk = DiskIdPrefix::of(admission.local.hello.disk);
-    let knows_other_disk = contact.hello().receiver_disk().is_some_and(|disk| disk != own_disk);
+    let own_disk = admission.local.hello.disk;
+    let knows_other_disk = contact.hello().receiver.known_disk.is_some_and(|disk| disk != own_disk);
     let is_member_elsewhere =
         admission.log.bootstrapped_alone && admission.is_only_voter() && knows_other_disk;
     if !is_member_elsewhere {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use raftmap_storage::types::{NodeId, Position};
 
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
-use crate::wire::handshake::ClusterIdLocation;
+use crate::wire::hello::ClusterIdLocation;
 
 /// The facts about the log and about Raft on which admission depends.
 #[derive(Clone, Debug)]

@@ -77,7 +77,7 @@ impl PeerAdmission {
         newer: &PeerHandshake,
     ) -> ConnectionChoice {
         let is_same_disk = existing.incarnation() == newer.incarnation();
-        if is_same_disk && existing.extension().process.id == newer.extension().process.id {
+        if is_same_disk && existing.hello().process.id == newer.hello().process.id {
             return ConnectionChoice::SameProcess;
         }
 
@@ -164,20 +164,20 @@ impl PeerAdmission {
     /// node's and lists this node as a member. `None` compares below any such position.
     fn later_configuration_of(&self, peer: &PeerHandshake) -> Option<(Term, Index)> {
         // The field `receiver` describes this node, as the peer's configuration lists it.
-        let extension = peer.extension();
+        let hello = peer.hello();
         let own = self.incarnation();
 
         // The peer must list this node at its own address. A copy of the cluster that runs elsewhere lists the address
         // of this node's copy.
-        let address = extension.receiver.address.as_ref()?;
+        let address = hello.receiver.address.as_ref()?;
         let logged = self.log.newest.member(own.id).and_then(|member| member.address.as_ref());
-        let is_here = *address == self.local.process.address || Some(address) == logged;
-        if extension.receiver.disk != Some(own.disk) || !is_here {
+        let is_here = *address == self.local.hello.process.address || Some(address) == logged;
+        if hello.receiver.disk != Some(own.disk) || !is_here {
             return None;
         }
 
         // A cluster with a single voter reports no position. Its configuration still counts as later than an empty log.
-        let theirs = extension.multi_voter_configuration.unwrap_or(Position::ZERO);
+        let theirs = hello.multi_voter_configuration.unwrap_or(Position::ZERO);
         let ours = self.log.newest_position();
         let is_later = !self.log.has_log() || (theirs.term, theirs.index) > (ours.term, ours.index);
         is_later.then_some((theirs.term, theirs.index))

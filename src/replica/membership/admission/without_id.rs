@@ -5,7 +5,7 @@
 //! id: its log is empty, or is a stored log of cluster version 1. The [hello](crate::wire::hello) then offers three
 //! kinds of evidence, from the strongest to the weakest:
 //!
-//! 1. A *fingerprint*, which is 19 bits of the cluster id, once the sender's committed configuration has an id.
+//! 1. The *configured id*: the cluster id in the sender's committed configuration, once that has one.
 //! 2. The hash of the log's first entry, the *bootstrap* entry. Clusters with the same initial members and settings
 //!    have the same hash, so only a difference proves anything.
 //! 3. The data directories with which the two nodes have met before. The sections below say how those are
@@ -19,7 +19,7 @@
 //!
 //! A node remembers the [disk id](crate::replica::membership::peers) with which each peer last connected. A hello
 //! carries two disk ids: the sender's own (`disk`), and the one that the sender remembers for the receiver
-//! (`receiver_disk`).
+//! (`known_disk`).
 //!
 //! Suppose that this node, on disk A, has met a peer on disk B. The peer returns on disk C, and has a log. Its hello
 //! shows where that log came from:
@@ -31,8 +31,7 @@
 //!   another. The peer is refused.
 //!
 //! In the oldest log format, *version 1*, these memories are the only evidence. In later formats, the configuration in
-//! the log also has the cluster id and the members' disk ids, and a hello has a few bits of the cluster id, its
-//! *fingerprint*.
+//! the log also has the cluster id and the members' disk ids.
 //!
 //! Throughout this file, "our" means this node's, and "their" means the peer's.
 //!
@@ -64,10 +63,10 @@ pub(super) fn check_same_cluster(
     ours: &MemberHello,
     theirs: &MemberHello,
 ) -> Result<(), HandshakeRefusal> {
-    match (ours.cluster_id_fingerprint(), theirs.cluster_id_fingerprint()) {
-        // Two fingerprints settle the question.
+    match (ours.configured_id, theirs.configured_id) {
+        // Two configured ids settle the question.
         (Some(one), Some(other)) if one == other => return Ok(()),
-        (Some(_), Some(_)) => return Err(other_fingerprint_refusal(theirs)),
+        (Some(_), Some(_)) => return Err(other_id_refusal(theirs)),
         (None, None) => check_same_bootstrap(ours, theirs)?,
         // A member that joins later may be started with other settings than the cluster was bootstrapped with.
         (Some(_), None) | (None, Some(_)) => {}
@@ -77,8 +76,8 @@ pub(super) fn check_same_cluster(
     check_disks(admission, ours, theirs)
 }
 
-/// Returns the refusal of a peer whose fingerprint differs from this node's.
-fn other_fingerprint_refusal(theirs: &MemberHello) -> HandshakeRefusal {
+/// Returns the refusal of a peer whose configured id differs from this node's.
+fn other_id_refusal(theirs: &MemberHello) -> HandshakeRefusal {
     let peer = theirs.node;
     HandshakeRefusalCause::OtherCluster.with_message(format!(
         "node {peer} has the log of another cluster, and nothing of it was touched: one of the two was started in the wrong \
@@ -88,15 +87,14 @@ fn other_fingerprint_refusal(theirs: &MemberHello) -> HandshakeRefusal {
 
 /// Refuses a peer whose log begins with another entry than this node's log.
 fn check_same_bootstrap(ours: &MemberHello, theirs: &MemberHello) -> Result<(), HandshakeRefusal> {
-    if ours.bootstrap == theirs.bootstrap || !ours.has_log() || !theirs.has_log() {
+    if ours.bootstrap == theirs.bootstrap || !ours.has_log || !theirs.has_log {
         return Ok(());
     }
 
     let peer = theirs.node;
     Err(HandshakeRefusalCause::Incompatible.with_message(format!(
         "the nodes were started with different bootstrap settings: ours {}; node {peer}'s {}",
-        ours.readable_settings(),
-        theirs.readable_settings()
+        ours.settings_text, theirs.settings_text
     )))
 }
 
@@ -108,7 +106,7 @@ fn check_not_from_before_restore(
 ) -> Result<(), HandshakeRefusal> {
     // A configuration's `era` counts how often the cluster was restored.
     let is_restored = admission.log.committed.era > 0;
-    let has_log_without_id = theirs.has_log() && theirs.cluster_id_fingerprint().is_none();
+    let has_log_without_id = theirs.has_log && theirs.configured_id.is_none();
     if is_restored && has_log_without_id {
         let peer = theirs.node;
         return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
@@ -165,13 +163,13 @@ fn earlier_disk_of(admission: &PeerAdmission, theirs: &MemberHello) -> Option<Di
 /// Returns whether both logs are at version 1, and the peer has never met this node. The peer then cannot have received
 /// its log from this cluster.
 fn is_stranger_at_version_1(ours: &MemberHello, theirs: &MemberHello) -> bool {
-    theirs.receiver_disk().is_none() && has_version_1_log(ours) && has_version_1_log(theirs)
+    theirs.receiver.known_disk.is_none() && has_version_1_log(ours) && has_version_1_log(theirs)
 }
 
-/// Returns whether the sender of `hello` has a log that is still at version 1. A log sends a fingerprint as soon as it has
+/// Returns whether the sender of `hello` has a log that is still at version 1. A log sends a configured id as soon as it has
 /// settled on a later version.
 fn has_version_1_log(hello: &MemberHello) -> bool {
-    hello.has_log() && hello.cluster_id_fingerprint().is_none()
+    hello.has_log && hello.configured_id.is_none()
 }
 
 /// Returns whether the peer has a log without the cluster id of `configuration`, in a data directory that
@@ -180,7 +178,7 @@ fn has_unlisted_foreign_log(configuration: &Configuration, theirs: &MemberHello)
     let Some(cluster_id) = configuration.cluster_id() else { return false };
 
     let is_listed = configuration.contains_incarnation(Incarnation { id: theirs.node, disk: theirs.disk });
-    theirs.has_log() && !is_listed && !theirs.matches_cluster_id(cluster_id)
+    theirs.has_log && !is_listed && theirs.configured_id != Some(cluster_id)
 }
 
 /// Explains that the peer was wiped and has started a second cluster.
@@ -203,15 +201,13 @@ fn check_same_history(
     their_earlier_disk: DiskId,
 ) -> Result<(), HandshakeRefusal> {
     // A node without a log belongs to no cluster, whichever peers it has met.
-    if !ours.has_log() || !theirs.has_log() {
+    if !ours.has_log || !theirs.has_log {
         return Ok(());
     }
 
-    // The peer passes unless it remembers this node on a real disk other than the present one. A hello carries only a
-    // prefix of that disk id.
-    let Some(our_earlier_disk) = theirs.receiver_disk() else { return Ok(()) };
-    let our_disk = DiskIdPrefix::of(ours.disk);
-    if our_earlier_disk == our_disk || our_earlier_disk == DiskIdPrefix::of(LOST_MEMBER_PLACEHOLDER_DISK_ID) {
+    // The peer passes unless it remembers this node on a real disk other than the present one.
+    let Some(our_earlier_disk) = theirs.receiver.known_disk else { return Ok(()) };
+    if our_earlier_disk == ours.disk || our_earlier_disk == LOST_MEMBER_PLACEHOLDER_DISK_ID {
         return Ok(());
     }
 
@@ -219,6 +215,8 @@ fn check_same_history(
     // the one that we remember for them.
     let us = ours.node;
     let peer = theirs.node;
+    let our_disk = DiskIdPrefix::of(ours.disk);
+    let our_earlier_disk = DiskIdPrefix::of(our_earlier_disk);
     let their_disk = DiskIdPrefix::of(theirs.disk);
     let their_earlier_disk = DiskIdPrefix::of(their_earlier_disk);
     Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
@@ -256,14 +254,14 @@ pub(in crate::replica::membership) fn directory_change_warning(
     // The disk id has changed. That does no harm once the configuration has a cluster id, because such a configuration
     // also lists the members' disk ids, and gives another directory no vote. A node without a log has no configuration
     // yet, and will get the peer's.
-    let holder_of_configuration = if ours.has_log() { ours } else { theirs };
-    if holder_of_configuration.cluster_id_fingerprint().is_some() {
+    let holder_of_configuration = if ours.has_log { ours } else { theirs };
+    if holder_of_configuration.configured_id.is_some() {
         return None;
     }
 
     // A directory that still knows this node has been in the cluster before.
     let earlier_disk = DiskIdPrefix::of(last_start.disk);
-    Some(if theirs.receiver_disk() == Some(DiskIdPrefix::of(ours.disk)) {
+    Some(if theirs.receiver.known_disk == Some(ours.disk) {
         format!(
             "this member went back from disk {earlier_disk} to an earlier data directory: the writes that it \
              acknowledged since are missing"

@@ -6,7 +6,6 @@
 //! | cause               | what the handshake has shown                      | this node               |
 //! |---------------------|---------------------------------------------------|-------------------------|
 //! | `Incompatible`      | the peer has other settings                       | carries on              |
-//! | `OtherVersion`      | one side is too old for the other                 | logs an error           |
 //! | `OtherCluster`      | the peer belongs to another cluster               | logs an error           |
 //! | `Uninvited`         | a cluster exists that omits this empty node       | carries on              |
 //! | `SecondProcess`     | the peer is connected to a copy of this node      | is suspended            |
@@ -51,9 +50,7 @@ impl Membership {
         self.record_refusal(contact, cause);
 
         match cause {
-            HandshakeRefusalCause::OtherVersion
-            | HandshakeRefusalCause::OtherCluster
-            | HandshakeRefusalCause::SecondProcess => {
+            HandshakeRefusalCause::OtherCluster | HandshakeRefusalCause::SecondProcess => {
                 self.log_peer_error(contact, message);
             }
             HandshakeRefusalCause::Uninvited => self.on_uninvited(contact, message),
@@ -141,7 +138,6 @@ impl NewRefusal {
             // The weakest record, which any refusal replaces.
             HandshakeRefusalCause::Uninvited => false,
             HandshakeRefusalCause::Incompatible
-            | HandshakeRefusalCause::OtherVersion
             | HandshakeRefusalCause::OtherCluster
             | HandshakeRefusalCause::Indistinguishable
             | HandshakeRefusalCause::Fenced
@@ -155,7 +151,6 @@ impl NewRefusal {
         matches!(
             self.cause,
             HandshakeRefusalCause::Incompatible
-                | HandshakeRefusalCause::OtherVersion
                 | HandshakeRefusalCause::OtherCluster
                 | HandshakeRefusalCause::Uninvited
         )

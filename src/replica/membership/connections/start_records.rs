@@ -14,6 +14,7 @@
 use crate::replica::effects::MembershipEffects;
 use crate::replica::membership::admission::without_id;
 use crate::replica::membership::files::{PeerStartRecord, StateFileWrite};
+use crate::replica::membership::resources::mark_as_size;
 use crate::replica::membership::{Membership, PeerHandshake};
 use crate::wire::table_report::MemberTableReport;
 
@@ -26,7 +27,7 @@ impl Membership {
     ) {
         // A directory without a log is not recorded. A wiped peer must still learn, even after a restart, that it had
         // another directory before.
-        if !contact.hello().has_log() {
+        if !contact.hello().has_log {
             return;
         }
 
@@ -73,7 +74,8 @@ impl Membership {
         }
 
         let may_use_tables = report.map_bytes.is_some();
-        let disk_space = if may_use_tables { report.disk_space.or(previous.disk_space) } else { None };
+        let disk_space =
+            if may_use_tables { report.disk_space.map(mark_as_size).or(previous.disk_space) } else { None };
         if disk_space != previous.disk_space {
             self.admission.peer_mut(contact.id).last_start = Some(PeerStartRecord { disk_space, ..previous });
             self.store_peers_file(effects);
@@ -91,7 +93,7 @@ impl Membership {
 /// Builds the start record that a peer's handshake describes. `previous` is the peer's record so far.
 fn start_record_of(contact: &PeerHandshake, previous: Option<PeerStartRecord>) -> PeerStartRecord {
     let theirs = contact.hello();
-    let memory = contact.extension().memory;
+    let memory = contact.hello().memory;
 
     // A handshake has no disk capacity. Keep the known capacity until the peer reports it again, because otherwise each
     // restart of the peer would briefly lower the map's size limit.

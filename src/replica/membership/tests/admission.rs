@@ -151,7 +151,7 @@ fn a_member_that_restarts_at_its_address_is_no_copy_to_a_socket_of_both_families
     let node = node_connected_to(voter(2), &voter(1));
     let reports_other_process = |socket: &str| {
         let handshake = node.admission().handshake_for(NodeId(1), socket.parse().unwrap());
-        handshake.extension.receiver.connected.is_some()
+        handshake.receiver.connected.is_some()
     };
     assert!(!reports_other_process("[::ffff:127.0.0.1]:7001"));
     assert!(reports_other_process("[::ffff:127.0.0.2]:7001"));
@@ -255,23 +255,9 @@ fn a_peers_no_lead_flag_follows_its_latest_hello() {
     let mut node = voter(1).start();
     for no_lead in [true, false] {
         let mut handshake = voter(2).handshake();
-        handshake.hello = handshake.hello.with_no_lead(no_lead);
+        handshake.declines_leadership = no_lead;
         assert_eq!(node.check_and_report(node.inbound_handshake(handshake)), Ok(()));
         assert_eq!(node.raft.declines_leadership(NodeId(2)), no_lead);
-    }
-}
-
-#[test]
-fn a_peer_below_the_oldest_running_protocol_is_refused_with_both_versions() {
-    for (ours, needed) in [(voter(1), 7), (NodeSetup::at_version_1(1), 6), (NodeSetup::empty(1), 6)] {
-        let mut node = ours.start();
-        let mut handshake = NodeSetup::at_version_1(2).handshake();
-        handshake.hello.protocol_max = Version(5);
-        let refusal = node.check_and_report(node.inbound_handshake(handshake)).unwrap_err();
-        assert_eq!(refusal.cause, HandshakeRefusalCause::OtherVersion);
-        let needs = format!("needs protocol {needed}");
-        assert!(["protocol 5 at most", &needs].iter().all(|text| refusal.message.contains(text)));
-        assert!(node.membership.stop_reason().is_none());
     }
 }
 

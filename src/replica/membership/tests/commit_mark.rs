@@ -21,7 +21,7 @@ fn voter(id: u64) -> NodeSetup {
 }
 
 /// Node 1, which knew entry 7 to be committed, after this handshake of node 2.
-fn restarted_with_mark(theirs: Handshake) -> TestNode {
+fn restarted_with_mark(theirs: MemberHello) -> TestNode {
     let mut node = NodeSetup {
         recovered: RecoveredMembership { commit_mark: Some(mark(7, 2)), ..RecoveredMembership::default() },
         ..voter(1)

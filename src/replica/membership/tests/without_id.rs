@@ -9,8 +9,8 @@ impl TestNode {
     }
 
     /// The disk id of a peer in this node's hello.
-    fn known_disk_of(&self, peer: u64) -> Option<DiskIdPrefix> {
-        self.admission().hello_for(NodeId(peer)).receiver_disk()
+    fn known_disk_of(&self, peer: u64) -> Option<DiskId> {
+        self.admission().hello_for(NodeId(peer)).receiver.known_disk
     }
 
     /// The latest content of `PEERS`.
@@ -60,7 +60,7 @@ fn a_peer_whose_log_has_another_origin_is_refused() {
     let voter = |id, cluster| NodeSetup::with_snapshot(id, configuration_with_disks(cluster, THREE_VOTERS));
     let mut node = voter(1, CLUSTER_A).start();
     let mut handshake = voter(2, CLUSTER_B).handshake();
-    handshake.extension.cluster_id = None;
+    handshake.cluster_id = None;
     let refusal = node.check_and_report(node.inbound_handshake(handshake)).unwrap_err();
     assert!(refusal.message.contains("log of another cluster"), "{refusal:?}");
 }
@@ -171,7 +171,7 @@ fn the_hello_to_a_wiped_peer_names_its_previous_disk_id_at_every_restart() {
     assert_eq!(node.accept(&NodeSetup::at_version_1(3).start()), None);
     for boot in 1..3 {
         assert_eq!(node.accept(&NodeSetup::empty(3).on_disk(4).with_boot_count(boot).start()), None);
-        assert_eq!(node.known_disk_of(3), Some(DiskIdPrefix::of(disk(3))));
+        assert_eq!(node.known_disk_of(3), Some(disk(3)));
     }
     assert_eq!(node.last_error_about(3), None);
 }
@@ -197,7 +197,7 @@ fn a_peers_latest_disk_id_is_remembered_across_a_restart() {
         recovered: RecoveredMembership { last_starts: node.stored_peers(), ..RecoveredMembership::default() },
         ..NodeSetup::at_version_1(1)
     };
-    assert_eq!(again.start().known_disk_of(3), Some(DiskIdPrefix::of(disk(4))));
+    assert_eq!(again.start().known_disk_of(3), Some(disk(4)));
     check_refused(
         &again,
         &NodeSetup::at_version_1(3).on_disk(7).with_known_peer(1, 8),
@@ -214,7 +214,7 @@ fn a_stored_placeholder_for_a_peers_disk_id_admits_any_directory() {
     let mut node =
         NodeSetup::at_version_1(1).with_known_peer(2, LOST_MEMBER_PLACEHOLDER_DISK_ID.0[0]).start();
     assert_eq!(node.accept_call(&NodeSetup::at_version_1(2)), Ok(()));
-    assert_eq!((node.last_error_about(2), node.known_disk_of(2)), (None, Some(DiskIdPrefix::of(disk(2)))));
+    assert_eq!((node.last_error_about(2), node.known_disk_of(2)), (None, Some(disk(2))));
 }
 
 #[test]

@@ -37,10 +37,10 @@ use crate::replica::machine::ReplicaInput;
 use crate::replica::membership::{PeerAdmission, PeerEvent, PeerHandshake};
 use crate::server::io::node_state::{ConnectedPeer, SharedNodeState, lock};
 use crate::server::io::snapshot::receive::{IncomingSnapshot, SnapshotReceiveError, SnapshotReceiver};
-use crate::wire::handshake::{Handshake, PeerNote};
 use crate::wire::hello::MemberHello;
+use crate::wire::notes::PeerNote;
 use crate::wire::peer::{self};
-use crate::wire::{FRAME_KIND_GREETING, FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT};
+use crate::wire::{FRAME_KIND_GREETING, FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT, WireError, earlier};
 
 /// Handles handshakes, messages and snapshots from members.
 pub struct InboundPeerHandler<F: Fs> {
@@ -78,6 +78,15 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
     /// Returns whether the process that is connected as `peer` may be keeping out the right process with that id.
     fn doubts_connection(&self, peer: u64) -> bool {
         self.admission().doubts_connection(NodeId(peer))
+    }
+
+    /// Refuses a peer of another protocol. The replica hears nothing of it, so to this node the peer is merely down.
+    fn check_protocol(&self, peer: u64, hello: &[u8]) -> Result<(), String> {
+        let Err(WireError::OtherProtocol(other)) = MemberHello::decode(hello) else { return Ok(()) };
+
+        let own = self.admission().incarnation().id;
+        let refusal = other.refusal(&format!("node {peer}"), &format!("node {own}"));
+        Err(refusal + earlier::postscript_for_member(hello))
     }
 
     /// Checks a hello like `check_peer`, for a connection whose address is unknown.
@@ -144,7 +153,10 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
                 return self.enqueue_message(peer, &payload);
             }
             TransportEvent::Frame { peer, kind: FRAME_KIND_PEER_NOTE, payload, .. } => {
-                let note = PeerNote::decode(&payload).map_err(|error| error.to_string())?;
+                let Some(note) = PeerNote::decode(&payload).map_err(|error| error.to_string())? else {
+                    tracing::debug!(peer, "a note of a later release was skipped");
+                    return Ok(());
+                };
                 let input = ReplicaInput::Connection(PeerEvent::Note(NodeId(peer), note));
 
                 // A note must not be lost silently. The error closes the connection, and the next handshake repeats the
@@ -155,7 +167,7 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
                 }
             }
             TransportEvent::Frame { peer, kind, .. } => {
-                tracing::warn!(peer, kind, "a message of an unknown kind was ignored: the sender is newer");
+                tracing::debug!(peer, kind, "a message of a later release was skipped");
             }
         }
         Ok(())
@@ -178,7 +190,7 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
     /// Logs that two processes both run as `peer`, and keep displacing each other's connection.
     fn rivals(&self, peer: u64, [one, other]: [PeerProcess; 2]) {
         let disk = |rival: &PeerProcess| {
-            Handshake::decode(&rival.hello).map(|handshake| handshake.hello.disk).unwrap_or_default()
+            MemberHello::decode(&rival.hello).map(|hello| hello.disk).unwrap_or_default()
         };
         tracing::error!(
             peer,
@@ -205,12 +217,7 @@ impl<F: Fs> InboundPeerHandler<F> {
         connection: &PeerProcess,
         dialled: Option<&str>,
     ) -> Result<PeerHandshake, String> {
-        let handshake = Handshake::decode(&connection.hello).map_err(|error| {
-            // A peer that is too old may send the hello alone.
-            let Ok(theirs) = MemberHello::decode(&connection.hello) else { return error.to_string() };
-            let versions = self.admission().hello_for(NodeId(peer)).check_version(&theirs);
-            versions.err().unwrap_or_else(|| error.to_string())
-        })?;
+        let handshake = MemberHello::decode(&connection.hello).map_err(|error| error.to_string())?;
         Ok(self.admission().wrap_peer_handshake(
             NodeId(peer),
             connection.addr,

@@ -9,7 +9,7 @@ use raftmap_net::{PeerTransport, TrafficClass};
 use raftmap_storage::types::NodeId;
 
 use crate::raft::{Message, MessageBody, Outbound};
-use crate::wire::handshake::PeerNote;
+use crate::wire::notes::PeerNote;
 use crate::wire::{FRAME_KIND_GREETING, FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT, peer};
 
 /// Sends messages to other members, without blocking.

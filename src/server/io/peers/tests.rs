@@ -116,16 +116,6 @@ async fn a_stopping_node_does_not_call_a_note_malformed() {
     assert_eq!(input.event(frame), Ok(()));
 }
 
-/// Members of releases up to 0.2.0 send a hello alone.
-#[test]
-fn a_hello_of_an_old_protocol_without_an_extension_is_refused_with_both_versions() {
-    let input = peer_input(&ModelFs::new(9));
-    let mut hello = NodeSetup::at_version_1(2).admission().hello_for(NodeId(1));
-    hello.protocol_max = crate::raft::Version(2);
-    let refusal = input.check_hello(2, &hello.encode().unwrap()).unwrap_err();
-    assert!(refusal.contains("protocol 2 at most") && refusal.contains("needs protocol 6"), "{refusal}");
-}
-
 /// Only the replica can fence the node, and no connection follows that would tell it.
 #[test]
 fn a_refused_handshake_is_reported_to_the_replica() {

@@ -76,8 +76,7 @@ impl<F: Fs> NodeOpener<'_, F> {
             RunEntropy::new(self.fs.entropy().map_err(|error| self.io_error(error))?, options.config.id);
         let boot_count = recovered_membership.boot.count;
         let run_id = NodeRunId { count: boot_count, mark: entropy.seed as u16 };
-        let hello = initial_hello(options, &wal, boot_count, &logged_bootstrap, map.limits())?
-            .with_no_lead(options.no_lead);
+        let hello = initial_hello(options, &wal, boot_count, &logged_bootstrap, map.limits(), &entropy)?;
         let settings = membership_settings(options, hello.clone(), bootstrap, &entropy);
 
         // Build the Raft core. An empty log may catch up from a cluster with any limits.

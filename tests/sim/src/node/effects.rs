@@ -19,7 +19,7 @@ use raftmap::server::io::state_files::StateFiles;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, Index, NodeId};
 use raftmap::wire::client::Response;
-use raftmap::wire::handshake::PeerNote;
+use raftmap::wire::notes::PeerNote;
 
 /// An effect of the replica other than a log write. Each variant records a call of one method of the effect traits
 /// below.
