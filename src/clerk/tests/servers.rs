@@ -447,6 +447,7 @@ fn the_close_of_an_old_connection_does_not_affect_its_replacement() {
 
 /// Reads from the servers at addresses 1 to 3, of which `A` and `B` refuse as `redirect` says. Returns when the third was asked,
 /// or how the call has ended without that.
+#[expect(clippy::result_large_err, reason = "a test")]
 fn read_among_followers(
     listed: u16,
     redirect: impl Fn(ServerId) -> Option<(NodeId, SocketAddr)>,

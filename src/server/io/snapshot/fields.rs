@@ -24,6 +24,7 @@ tagged_fields!(SnapshotFields {
 
 impl SnapshotFields {
     /// Returns the bytes for a header, which are never empty.
+    #[expect(clippy::expect_used, reason = "a few numbers are far below the limit")]
     pub(crate) fn encode(&self) -> Bytes {
         fields::encode(self, MESSAGE_BYTES_MAX).expect("the fields are a few numbers").into()
     }

@@ -61,7 +61,7 @@ pub(crate) struct SnapshotSendAttempt<F: Fs> {
 /// failed read.
 enum OutgoingSnapshotBody<F: Fs> {
     /// A snapshot file with all pairs.
-    File(Arc<SnapshotSendAttempt<F>>, SnapshotFileReader),
+    File(Arc<SnapshotSendAttempt<F>>, Box<SnapshotFileReader>),
     /// A stream, and its length in bytes.
     Stream(Arc<SnapshotSendAttempt<F>>, Arc<OutgoingSnapshotStream>, u64),
 }
@@ -209,7 +209,7 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         // A temporary file has another id than this node's own file.
         let announcement = SnapshotAnnouncement { snapshot: *file.id(), ..announcement.clone() };
         let offer = SnapshotTransferOffer { announcement, changes_after: None };
-        Ok((offer, OutgoingSnapshotBody::File(self.clone(), file)))
+        Ok((offer, OutgoingSnapshotBody::File(self.clone(), Box::new(file))))
     }
 
     /// Tells the replica whether the snapshot was delivered.
