@@ -530,14 +530,8 @@ impl Error {
 fn quota_message(used: u64, quota: u64, set_by: Option<QuotaSource>) -> String {
     let usage = format!("the write would grow the map beyond its quota, {used} of {quota} bytes are used");
 
-    // Two bounds are independent of the quota, and have messages of their own. Each other source adds a remedy.
+    // The space for a merge is independent of the quota, and has messages of its own. Each other source adds a remedy.
     let memory = match set_by {
-        Some(QuotaSource::Ttls) => {
-            return format!(
-                "{usage} by TTLs, which stay in memory below cluster version 5: upgrade all members, \
-                 delete keys that have one, or add memory"
-            );
-        }
         Some(source @ QuotaSource::Merge { id: None, .. }) => {
             return format!(
                 "{source} is too small for another copy of the map and its log, by {} bytes: free disk space, or delete keys",
@@ -553,7 +547,7 @@ fn quota_message(used: u64, quota: u64, set_by: Option<QuotaSource>) -> String {
         Some(QuotaSource::Setting) => "",
         Some(QuotaSource::Disk { .. }) => " enlarge that disk,",
         Some(QuotaSource::Member { .. }) => " give that node more memory, remove it if it is gone for good,",
-        Some(QuotaSource::Process { .. }) | None => " add memory,",
+        Some(QuotaSource::Process { .. } | QuotaSource::Ttls) | None => " add memory,",
     };
 
     let source = set_by.map(|source| format!("; the quota is set by {source}")).unwrap_or_default();
@@ -587,10 +581,6 @@ impl From<Refusal> for Error {
             Refusal::AdminRequest(AdminError::NotLeader { .. }) => Self::NoLeader,
             Refusal::AdminRequest(AdminError::UnderWay { waits_for }) => {
                 Self::Unsupported(format!("waiting for {waits_for}"))
-            }
-            Refusal::AdminRequest(AdminError::Older { ids }) => {
-                let ids = ids.iter().map(|id| id.0).collect::<Vec<_>>();
-                Self::Unsupported(format!("nodes {ids:?} are too old, upgrade them"))
             }
             Refusal::AdminRequest(error) => Self::Protocol(error.to_string()),
             Refusal::NotAllowed => Self::NotAllowed,

@@ -59,7 +59,7 @@ pub enum MemberError {
     /// The change would remove the last voter. Add another voter first.
     #[error("nothing was changed: the last voter cannot leave, add another voter first")]
     LastVoter,
-    /// Some members run a version that does not support the request. Upgrade them.
+    /// Some members do not support the request. Never returned, because all members have one protocol.
     #[error(
         "nothing was changed: the cluster needs a newer version: upgrade node {} first",
         ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
@@ -71,11 +71,8 @@ pub enum MemberError {
     /// The request is not possible as given.
     #[error("nothing was changed: {0}")]
     Refused(String),
-    /// The request was refused after a first step, which is not undone: a leadership transfer, or the raising of the
-    /// cluster version.
-    #[error(
-        "the request was refused after it had begun, so the leader or the cluster version may have changed: {why}"
-    )]
+    /// The request was refused after a first step, such as a leadership transfer, which is not undone.
+    #[error("the request was refused after it had begun, so the leader may have changed: {why}")]
     #[non_exhaustive]
     RefusedLate {
         /// The reason for the refusal.
@@ -94,7 +91,6 @@ impl From<AdminError> for MemberError {
             AdminError::UnderWay { waits_for } => Self::Unfinished { waits_for },
             AdminError::NoMajority { .. } => Self::NoMajority(error.to_string()),
             AdminError::LastVoter => Self::LastVoter,
-            AdminError::Older { ids } => Self::Older { ids: ids.into_iter().map(|id| id.0).collect() },
             AdminError::Taken { .. }
             | AdminError::Retired { .. }
             | AdminError::Closed { .. }

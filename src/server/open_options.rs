@@ -238,7 +238,7 @@ impl OpenOptions {
     /// - Root can host another user's map only if the directory belongs to that user too. Root then gives that user every file
     ///   that it creates.
     /// - The limit on backups in progress is the only limit that all guests share.
-    /// - The processes may run different releases, from 0.8.0 on.
+    /// - All processes need releases with the same protocol. Another release is refused.
     ///
     /// # The `raftmap` command
     ///

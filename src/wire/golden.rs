@@ -473,12 +473,11 @@ fn admin_responses_have_their_golden_bytes() {
         (AdminError::UnderWay { waits_for: "w".into() }, "010177".into()),
         (AdminError::NoMajority { heard: vec![NodeId(1), NodeId(2)] }, "02020102".into()),
         (AdminError::LastVoter, "03".into()),
-        (AdminError::Older { ids: vec![NodeId(2)] }, "040102".into()),
-        (AdminError::Taken { address, heard_ms: 7 }, "05016107".into()),
-        (AdminError::Retired { disk }, format!("06{}", "d3".repeat(16))),
-        (AdminError::Closed { id: NodeId(3) }, "0703".into()),
-        (AdminError::Foreign, "08".into()),
-        (AdminError::Refused("w".into()), "090177".into()),
+        (AdminError::Taken { address, heard_ms: 7 }, "04016107".into()),
+        (AdminError::Retired { disk }, format!("05{}", "d3".repeat(16))),
+        (AdminError::Closed { id: NodeId(3) }, "0603".into()),
+        (AdminError::Foreign, "07".into()),
+        (AdminError::Refused("w".into()), "080177".into()),
     ] {
         check_response(Err(Refusal::AdminRequest(refusal)), &format!("050109{golden}"));
     }

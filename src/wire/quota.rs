@@ -66,8 +66,7 @@ pub enum QuotaSource {
         /// The size of the disk in bytes.
         space: u64,
     },
-    /// The memory for the TTLs of a map with tables. This source appears only in an error, whose sizes then refer to
-    /// the TTLs.
+    /// The memory for TTLs. Never reported, because TTLs are in the tables.
     Ttls,
     /// The disk space that a member must keep free for another copy of the map: a merge of all its tables, or its next
     /// snapshot. This source appears only in an error, whose message names the members that lack that space.
@@ -132,7 +131,7 @@ impl fmt::Display for QuotaSource {
                 others.iter().filter(|id| **id != 0).try_for_each(|id| write!(f, " and node {id}"))
             }
             Self::Merge { id: None, .. } => f.write_str("the free space on the disk"),
-            Self::Ttls => f.write_str("the memory for TTLs below cluster version 5"),
+            Self::Ttls => f.write_str("the memory for TTLs"),
             Self::Member { id, memory } => write!(f, "the memory of node {id} ({} MiB)", memory / MIB),
             Self::Process { memory } => write!(f, "the memory that the map may use ({} MiB)", memory / MIB),
         }

@@ -72,7 +72,6 @@ async fn error_messages_match_their_golden_file() {
             quota: 8,
             set_by: Some(QuotaSource::Disk { id: None, space: 64 << 20 }),
         },
-        Error::QuotaExceeded { used: 9, quota: 8, set_by: Some(QuotaSource::Ttls) },
         Error::QuotaExceeded {
             used: 9,
             quota: 8,

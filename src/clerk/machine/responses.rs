@@ -256,8 +256,8 @@ impl ClientMachine {
                 self.release_sequence_if_blocking(id);
                 self.back_off(id);
             }
-            // The leader is raising the cluster version for this read or write. For any other request the refusal is a
-            // report of progress, which the caller handles.
+            // The leader still waits for the voters of a migrated log. For any other request the refusal is a report of
+            // progress, which the caller handles.
             Refusal::AdminRequest(AdminError::UnderWay { .. })
                 if !matches!(call.kind, CallKind::Other(_)) =>
             {

@@ -91,12 +91,6 @@ pub enum AdminError {
     /// The change would leave no voter. Add another voter first.
     #[error("the last voter cannot be removed: add another voter first")]
     LastVoter,
-    /// Some nodes run a version that is too old for the change. Upgrade them first.
-    #[error("this change needs a newer version on every member: upgrade {} first", describe_nodes(ids))]
-    Older {
-        /// The nodes that must be upgraded.
-        ids: Vec<NodeId>,
-    },
     /// Two machines use the same node id. Stop the wrong machine.
     #[error(
         "this node id is in use with another data directory, at {address}, heard {heard_ms} ms ago: if that node still runs, \
@@ -147,7 +141,6 @@ impl AdminError {
             | Self::UnderWay { .. }
             | Self::NoMajority { .. }
             | Self::LastVoter
-            | Self::Older { .. }
             | Self::Taken { .. }
             | Self::Refused(_) => false,
         }

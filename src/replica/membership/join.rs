@@ -543,7 +543,6 @@ impl Membership {
             AdminError::Foreign
             | AdminError::NoMajority { .. }
             | AdminError::LastVoter
-            | AdminError::Older { .. }
             | AdminError::Taken { .. }
             | AdminError::Refused(_) => {
                 return self.join.log_progress(

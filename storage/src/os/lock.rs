@@ -534,7 +534,7 @@ mod tests {
         )
     }
 
-    /// Older versions lock only the lock file, and still run during a rolling upgrade.
+    /// Early releases lock only the lock file, and one may still be running on the directory.
     #[test]
     fn the_directory_lock_and_an_old_releases_file_lock_exclude_each_other() {
         let temp = tempfile::tempdir().unwrap();

@@ -95,7 +95,7 @@ With --json, these fields describe a node:
 Without a leader, `used_bytes` is from the node that has applied the most, which `usage_from` names. A node's `memory` and \
 `tables` have the fields of the library's `MemoryStatus` and `TableStatus`. `removed` lists the ids that need `member allow`, \
 and `revoked` the refused keys. These names in JSON, among its `counters` and in files are unusual:
-  `level`: the cluster version as clients see it: 2 also at later versions. `cluster_version` is the true one
+  `level`: 1 while the members cannot change, otherwise 2
   `speaks`, `era`: protocol number, restore epoch
   `disk`, `boot`: disk id, number of starts from this data directory
   `seat`: the incarnation's role in the cluster configuration
