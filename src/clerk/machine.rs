@@ -460,7 +460,7 @@ impl ClientMachine {
         // The leader may have refused this write, for example for lack of space, and the client has then begun to
         // cancel it. Try the write itself first, because the refusal may no longer apply.
         if let Some(cancellation) = &mut parked.cancellation {
-            cancellation.on_resumed();
+            cancellation.send_write_next();
         }
 
         self.calls.set_deadline(call, deadline);

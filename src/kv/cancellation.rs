@@ -7,7 +7,8 @@
 //! executes each sequence number once, so the order of the log decides between the two:
 //!
 //! - If the cancellation comes first, it uses up the number. It and every later attempt get [`ApplyOutcome::Cancelled`].
-//! - If the write comes first, the cancellation gets the write's reply.
+//! - If the write comes first, the cancellation gets that write's reply. The client then resends its write, whose
+//!   fingerprint shows whether the reply is its own.
 
 use raftmap_storage::types::Position;
 

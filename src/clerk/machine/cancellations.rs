@@ -6,11 +6,11 @@
 //! So the client lets the log decide. It sends a *cancellation* with the write's sequence number (see
 //! `kv/cancellation.rs`). The map executes each sequence number once, so whichever of the two comes first rules out the other.
 //!
-//! | response to either       | meaning                                  | next step                              |
-//! |--------------------------|------------------------------------------|----------------------------------------|
-//! | `Cancelled`              | the write will never be executed         | the call ends with the write's refusal |
-//! | the write's result       | the write was executed                   | the call ends with that result         |
-//! | refused as the write was | none: the disk is too full even for that | the two are resent alternately         |
+//! | response to the cancellation | meaning                                  | next step                              |
+//! |------------------------------|------------------------------------------|----------------------------------------|
+//! | `Cancelled`                  | the write will never be executed         | the call ends with the write's refusal |
+//! | a result                     | a write with that number was executed    | the write is resent, to get its result |
+//! | refused as the write was     | none: the disk is too full even for that | the two are resent alternately         |
 //!
 //! `responses.rs` reports refusals to this file, which schedules the next attempt of the *call*, the application's
 //! operation. [`state`] remembers whether that attempt is the write or its cancellation.
@@ -49,6 +49,17 @@ impl ClientMachine {
                 self.pause_call(id, BUSY_BACKOFF_MAX);
             }
         }
+    }
+
+    /// Resends the write of the call `id`, whose cancellation `request` has found the sequence number used. A clone of this
+    /// process may have used it, and the server can tell that only from the write itself.
+    pub(super) fn on_cancellation_too_late(&mut self, id: CallId, request: u64) {
+        let Some(call) = self.calls.get_mut(id) else { return };
+        call.mark_attempt_never_executed(request);
+        if let Some(cancellation) = &mut call.cancellation {
+            cancellation.send_write_next();
+        }
+        self.calls.set_state(id, CallState::Ready);
     }
 
     /// Begins to cancel the write of the call `id` after its `refusal`, if a cancellation is needed.
@@ -104,7 +115,7 @@ impl ClientCall {
     }
 
     /// Returns the kind of the attempt with the id `request`.
-    fn kind_of_attempt(&self, request: u64) -> AttemptKind {
+    pub(super) fn kind_of_attempt(&self, request: u64) -> AttemptKind {
         match &self.cancellation {
             Some(cancellation) if cancellation.has_request(request) => AttemptKind::Cancellation,
             Some(_) | None => AttemptKind::Original,

@@ -143,7 +143,7 @@ impl ClientMachine {
         }
 
         match body {
-            Ok(answer) => self.on_success(server, id, answer),
+            Ok(answer) => self.on_success(server, id, request, answer),
             Err(refusal) => self.on_refusal(server, id, request, refusal),
         }
     }
@@ -158,8 +158,8 @@ impl ClientMachine {
         }
     }
 
-    /// Handles a successful response to the call `id`.
-    fn on_success(&mut self, server: ServerId, id: CallId, answer: ResponseBody) {
+    /// Handles a successful response to the attempt `request` of the call `id`.
+    fn on_success(&mut self, server: ServerId, id: CallId, request: u64, answer: ResponseBody) {
         let reached = reached_index(&answer);
         if reached.is_some_and(|index| !self.check_floor(id, index)) {
             return;
@@ -179,6 +179,13 @@ impl ClientMachine {
             if let Some(outcome) = call.outcome_if_write_cancelled(&answer) {
                 sometimes!("a cancellation settled a write in doubt");
                 return self.finish_call(id, outcome);
+            }
+            // Another client of this session, such as a clone of the process, has cancelled the number.
+            if matches!(answer, ResponseBody::Cancelled { .. }) {
+                return self.on_refusal(server, id, request, Refusal::SessionExpired);
+            }
+            if call.kind_of_attempt(request) == AttemptKind::Cancellation {
+                return self.on_cancellation_too_late(id, request);
             }
             // Track which server holds each read snapshot, so that its reads go to that server.
             self.snapshot_holders.record_response(&call.kind, server, &answer);

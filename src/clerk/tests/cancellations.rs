@@ -61,8 +61,29 @@ fn a_refused_transaction_in_doubt_is_cancelled_unless_it_writes_nothing() {
 fn if_a_cancellation_finds_its_write_already_executed_the_call_ends_with_its_reply() {
     let (mut machine, call, cancellation) = client_that_sent_a_cancellation(&QUOTA);
     respond_written(&mut machine, 15, B, cancellation.id);
+    let again = take_only_request(&mut machine, B);
+    respond_written(&mut machine, 16, B, again.id);
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Done(put_response()));
     assert_eq!(machine.session(), Some(SessionId(7)));
+}
+
+#[test]
+fn the_result_of_another_write_with_the_same_number_is_not_taken_from_a_cancellation() {
+    let (mut machine, call, cancellation) = client_that_sent_a_cancellation(&QUOTA);
+    respond_written(&mut machine, 15, B, cancellation.id);
+    let again = take_only_request(&mut machine, B);
+    assert!(matches!(again.body, RequestBody::Write(_)));
+    respond(&mut machine, 16, B, again.id, Err(Refusal::SessionExpired));
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Expired);
+}
+
+#[test]
+fn a_write_whose_number_another_client_has_cancelled_is_retried_in_a_new_session() {
+    let mut machine = client_with_session();
+    machine.start_write(ms(10), ms(5_000), put_command("x"));
+    let first = take_only_request(&mut machine, A);
+    respond(&mut machine, 11, A, first.id, Ok(CANCELLED));
+    assert_eq!(take_only_request(&mut machine, A).body, RequestBody::Open);
 }
 
 #[test]

@@ -73,8 +73,8 @@ impl Cancellation {
         self.next = refused.other();
     }
 
-    /// Records that the application has resumed the write after its deadline, and so wants the write to be tried again.
-    pub(in crate::clerk::machine) fn on_resumed(&mut self) {
+    /// Makes the write itself the next attempt, because its application has resumed it, or its result is needed.
+    pub(in crate::clerk::machine) fn send_write_next(&mut self) {
         self.next = AttemptKind::Original;
     }
 }
