@@ -35,6 +35,7 @@ use crate::wire::cluster::{
     ClusterInfo, ClusterInitRequest, ClusterUuid, InitialMember, RestoredCopyRequest,
 };
 use crate::wire::members::{Address, MEMBERS_MAX};
+use crate::wire::protocol::OTHER_PROTOCOL;
 use crate::wire::roster::RosterReport;
 
 /// How long a node may take to respond to one request at first. See [`request_timeout_after`].
@@ -324,7 +325,7 @@ impl ClusterInitRun<'_> {
     async fn bootstrap(&mut self, init: ClusterInitRequest) -> Result<(), InitError> {
         let Some(reported) = self.request_all_addresses(&init).await? else { return Ok(()) };
         let unlisted = init_addresses::unlisted_addresses_to_dial(&init, &reported);
-        let found = self.find_nodes_at(unlisted, INIT_REQUEST_TIMEOUT).await;
+        let found = self.find_nodes_at(unlisted, INIT_REQUEST_TIMEOUT).await?;
         if let Some(why) = init_addresses::check_reported_addresses(&init, &reported, &found)? {
             self.waits_for = why;
             return Ok(());
@@ -339,7 +340,7 @@ impl ClusterInitRun<'_> {
     async fn found_restored(&mut self, plan: RestorePlan) -> Result<(), InitError> {
         let Some(reported) = self.request_all_addresses(&plan.init).await? else { return Ok(()) };
         let timeout = self.request_timeout.max(OLD_MEMBER_TIMEOUT);
-        let found = self.find_nodes_at(plan.addresses_to_dial(&reported), timeout).await;
+        let found = self.find_nodes_at(plan.addresses_to_dial(&reported), timeout).await?;
         if let Some(why) = plan.check_addresses(&reported, &found)? {
             self.waits_for = why;
             return Ok(());
@@ -445,18 +446,26 @@ impl ClusterInitRun<'_> {
     }
 
     /// Asks the nodes at all `addresses` at once for their clusters, and returns the answers that arrive within `timeout`.
+    /// Fails if a node has another protocol, because it may be a member of a cluster that still works.
     async fn find_nodes_at(
         &self,
         addresses: BTreeSet<Address>,
         timeout: Duration,
-    ) -> BTreeMap<Address, ClusterInfo> {
+    ) -> Result<BTreeMap<Address, ClusterInfo>, InitError> {
         let mut asking = tokio::task::JoinSet::new();
         for address in addresses {
             let routes = self.routes.clone();
             asking.spawn(async move {
-                let answer = routes.request(&address, timeout, RequestBody::ClusterInfo).await;
-                let Some(Ok(ResponseBody::ClusterInfo(info))) = answer else { return None };
-                Some((address, info))
+                match routes.request(&address, timeout, RequestBody::ClusterInfo).await {
+                    Some(Ok(ResponseBody::ClusterInfo(info))) => Some(Ok((address, info))),
+                    Some(Err(Error::Unreachable { why, .. })) if why.contains(OTHER_PROTOCOL) => {
+                        Some(Err(InitError::Refused(format!(
+                            "the node at {address} has another release, and may belong to a cluster: stop it, or give \
+                             the new cluster a secret of its own"
+                        ))))
+                    }
+                    Some(_) | None => None,
+                }
             });
         }
 

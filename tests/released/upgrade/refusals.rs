@@ -31,6 +31,37 @@ async fn members_of_the_two_builds_refuse_each_other_and_both_logs_say_what_to_d
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn init_refuses_to_found_a_restored_cluster_beside_a_member_of_the_release() {
+    let folder = v0_9::unpack();
+    let mut cluster = IN_MEMORY.cluster(folder.path());
+    cluster.spawn_as(1, &Build::Released.command(), &[]);
+    eventually("the release to listen", async || cluster.log(1).contains("listens on")).await;
+
+    let (dir, source) = (cluster.node_dir(2), folder.path().join("source"));
+    std::fs::rename(&dir, &source).unwrap();
+    let address = cluster.address_seen_by(1, 2).to_string();
+    let (source, dir) = (source.to_str().unwrap(), dir.to_str().unwrap());
+    let restore = [
+        "restore",
+        "--accept-lost-writes",
+        "--id",
+        "2",
+        "--listen",
+        &address,
+        "--from",
+        source,
+        "--dir",
+        dir,
+    ];
+    call(&cluster, &Build::Current.command(), &restore);
+    cluster.spawn_as(2, &Build::Current.command(), &[]);
+
+    let mut init = cluster.operator_command(&Build::Current.command());
+    let refusal = CommandOutput::run(init.args(["init", "--peers", &format!("2={address}")])).stderr;
+    assert!(refusal.contains("has another release"), "{refusal}");
+}
+
 #[test]
 fn a_node_of_each_build_refuses_the_client_of_the_other_and_the_error_says_what_to_do() {
     for (node, client) in PAIRS {
