@@ -137,7 +137,9 @@ impl<F: Fs> Found<F> {
             Vec::from_iter(configuration.members_and_leaving_voters().map(|(_, member)| member));
         let was_alone = source_members.len() == 1;
         let addresses = source_members.iter().filter_map(|member| member.address.clone());
-        let source_addresses = addresses.filter(|address| address.port() != 0).take(MEMBERS_MAX).collect();
+        let source_addresses =
+            Vec::from_iter(addresses.filter(|address| address.port() != 0).take(MEMBERS_MAX));
+        let was_private = was_alone && source_addresses.is_empty();
 
         // The configuration's origin holds the new cluster id, followed by the id of the sources' cluster.
         let member = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(target.address.clone()) };
@@ -151,7 +153,7 @@ impl<F: Fs> Found<F> {
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
         let copy = RestoredCopy { cluster_id, source_cluster_id, source_end, is_complete, source_addresses };
         let stage =
-            if target.is_private && was_alone { RestoreStage::Serve } else { RestoreStage::AwaitInit };
+            if target.is_private && was_private { RestoreStage::Serve } else { RestoreStage::AwaitInit };
         store_records(&files, RestoreRecord { copy, was_alone, last_index: index, stage }, dir)?;
 
         // The first open as a private map removes the leased keys, such as locks, whose holders never open this map.

@@ -196,3 +196,19 @@ async fn a_trial_at_a_stopped_members_address_takes_no_write_and_init_refuses_it
     }
     assert!(!cluster[2].node.monitor().has_stopped() && !cluster[3].node.monitor().has_stopped());
 }
+
+/// The server may have grown into a cluster since its backup.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_private_copy_of_a_single_server_waits_for_init_if_it_is_started_as_a_member() {
+    let home = tempfile::tempdir().unwrap();
+    let [config, _] = two_members(home.path());
+    let backup = home.path().join("map.backup");
+    let alone = NodeConfig { peers: [].into(), dir: home.path().join("source"), ..config.clone() };
+    let source = Member::start(alone).await;
+    source.put("balance", "last night").await.unwrap();
+    source.node.backup(&backup).await.unwrap();
+    source.node.shutdown().await.unwrap();
+
+    restore::look(&[backup]).unwrap().restore_alone(&config.dir, AcceptLostWrites).unwrap();
+    assert_awaits_init(&Member::start(config).await).await;
+}
