@@ -64,13 +64,13 @@ fn middle_table(dir: &Path) -> PathBuf {
     dir.join(TableName { after: ENDS[0], through: ENDS[1] }.to_string())
 }
 
-/// The first data block follows the magic.
-const FIRST_BLOCK_OFFSET: usize = 8;
+/// An offset in a data block whose key no later entry writes, so that no cache holds that block.
+const UNREAD_BLOCK_OFFSET: usize = 200;
 
 /// Changes a data block, which nothing reads before the pairs are.
 fn flip(table: &Path) {
     let mut bytes = fs::read(table).unwrap();
-    bytes[FIRST_BLOCK_OFFSET] ^= 1;
+    bytes[UNREAD_BLOCK_OFFSET] ^= 1;
     fs::write(table, bytes).unwrap();
 }
 

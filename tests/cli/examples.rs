@@ -108,7 +108,7 @@ fn watch_prints_changes_and_get_accepts_every_read_consistency_level() {
     assert_eq!(reported, ["put\tw/a\tone\\ttwo", "delete\tw/a", "put\tw/b\t", "expire\tw/b"]);
     let first = map.call(&["watch", "w/", "--after", "0", "--limit", "1", "--json"]).expect_code(0).json();
     assert_eq!(first, json!({ "index": version, "event": "put", "key": "w/a", "value": "one\ttwo" }));
-    assert!(map.call(&["status"]).stdout_text().contains("cluster version 7; the only voter may not fail"));
+    assert!(map.call(&["status"]).stdout_text().contains("cluster version 8; the only voter may not fail"));
     map.call(&["bench", "--order", "sequential", "--keys", "1", "--seconds", "600", "--clients", "1"])
         .expect_code(0);
     map.call(&["get", "bench/key-000000000000"]).expect_code(0);

@@ -35,11 +35,17 @@ pub(crate) struct Member {
     now: Duration,
     /// What a sweep measures.
     room: Option<u64>,
+    /// Whether a table can pack the values of `put`. Otherwise its file is as large as its records.
+    values_pack: bool,
 }
 
 impl Member {
     /// Keys 0 to 39 are in one table, whose snapshot is recorded.
     pub(crate) fn new() -> Self {
+        Self::with_values(false)
+    }
+
+    fn with_values(values_pack: bool) -> Self {
         let fs = ModelFs::new(1);
         fs.create_dir_all(Path::new("/d")).unwrap();
         let map = StateMachine::new(Limits::default());
@@ -57,6 +63,7 @@ impl Member {
             disk: OwnDisk::default(),
             now: Duration::from_secs(1),
             room: None,
+            values_pack,
         };
         member.apply(Request::Open { owner: OWNER });
         member.put_table(0..40);
@@ -82,9 +89,8 @@ impl Member {
 
     fn put(&mut self, keys: std::ops::Range<u32>) {
         for key in keys {
-            // A table cannot pack these values, so its file is as large as its records.
             let mut random = raftmap_storage::random::SplitMix64(key.into());
-            let value = (0..200).map(|_| random.draw() as u8).collect();
+            let value = (0..200).map(|_| if self.values_pack { 7 } else { random.draw() as u8 }).collect();
             self.write(Command::Put { key: format!("{key:04}").into(), value });
         }
     }
@@ -275,7 +281,7 @@ fn a_merge_without_room_begins_after_a_scheduled_sweep_has_found_some() {
 /// Records that compress well beside their old neighbours may not do so beside their new ones.
 #[test]
 fn a_merge_of_packed_tables_is_promised_the_room_of_their_records() {
-    let mut member = Member::new();
+    let mut member = Member::with_values(true);
     member.put_table(0..40);
     assert_eq!(member.run_jobs(), [2]);
     member.put_table(0..40);

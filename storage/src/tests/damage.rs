@@ -358,7 +358,7 @@ fn files_of_a_later_format_are_unsupported_and_not_damaged() {
     let snapshot =
         fs.files().into_iter().find(|path| path.extension().is_some_and(|it| it == "snap")).unwrap();
     fs.damage(&snapshot, |bytes| {
-        bytes[8] = 3;
+        bytes[8] = 4;
         let end = u32::from_le_bytes(bytes[12..16].try_into().unwrap()) as usize - 4;
         let crc = crc32fast::hash(&bytes[..end]);
         bytes[end..end + 4].copy_from_slice(&crc.to_le_bytes());

@@ -32,7 +32,7 @@ fn all_histories() -> Vec<History> {
 impl Member {
     /// A member with this history. Its log has half of the files that it may have.
     fn with_history(history: History) -> Self {
-        let mut member = Self::new();
+        let mut member = Self::with_values(true);
         member.put_pairs(0..PAIRS, history);
         let doomed =
             member.map.bytes_after_full_merge() * history.tombstone_percent / 100 / DOOMED_KEY_BYTES as u64;

@@ -113,7 +113,7 @@ fn a_snapshot_of_a_later_format_is_unsupported_and_not_damaged() {
     let fs = disk();
     let id = write(&fs, b"content").unwrap();
     fs.damage(&path(), |bytes| {
-        bytes[8] = 3;
+        bytes[8] = 4;
         let end = header_len() - 4;
         let crc = crc32fast::hash(&bytes[..end]);
         bytes[end..end + 4].copy_from_slice(&crc.to_le_bytes());

@@ -9,7 +9,7 @@ use raftmap_storage::table::{TableDir, TableName};
 use super::world::Step::*;
 use super::world::{Node, Step, start};
 use crate::explore::outcomes;
-use crate::world::{Moment, dir};
+use crate::world::Moment;
 use crate::{exhaustive, sample};
 
 const THREE_TABLES: &[Step] = &[Snapshot(6), Snapshot(5), Snapshot(5), Record];
