@@ -29,9 +29,8 @@ pub struct Members {
     pub node: u64,
     /// The leader's node id, as far as the reporting member knows.
     pub leader: Option<u64>,
-    /// The features that the cluster offers to clients. At level 1 the membership is fixed and there are no
-    /// transactions, until the members are upgraded. The level is 2 at cluster version 2 and all later versions, which
-    /// the counter `raft_cluster_version` tells apart.
+    /// The features that the cluster offers to clients. At level 1 the membership is fixed and writes wait, because
+    /// the voters of an old log have not all answered yet. Otherwise the level is 2.
     #[doc(alias("cluster_version"))]
     pub level: u16,
     /// The restore epoch: how many times the cluster was restored from a copy.
