@@ -20,7 +20,7 @@ const SHORT_TTL: Duration = Duration::from_secs(2);
 #[test]
 fn two_opens_in_one_boot_store_the_same_boot_id() {
     /// Where `CLOCK` has the boot id.
-    const BOOT_ID: std::ops::Range<usize> = 112..128;
+    const BOOT_ID: std::ops::Range<usize> = 28..44;
 
     let dir = tempfile::tempdir().unwrap();
     let stored_id = || {

@@ -144,14 +144,16 @@ async fn a_full_disk_defers_the_cleanup_and_fails_no_open() {
     acquire_each_kind_of_lease(&second).await;
 }
 
-/// Makes it seem that the map was closed for so many hours after a run of release 0.5.0, whose `CLOCK` has no uptime.
+/// Makes it seem that the map was closed for so many hours, and that the machine's uptime says nothing about that time.
 fn let_hours_pass(dir: &Path, hours: i64) {
     let mut bytes = std::fs::read(dir.join("CLOCK")).unwrap();
-    bytes.truncate(84);
-    let wall_ms = i64::from_le_bytes(bytes[44..52].try_into().unwrap()) - hours * 3_600_000;
-    bytes[44..52].copy_from_slice(&wall_ms.to_le_bytes());
-    let hash = blake3::hash(&bytes[..52]);
-    bytes[52..].copy_from_slice(hash.as_bytes());
+    bytes.truncate(172);
+    bytes[28..44].fill(0);
+    for baseline in bytes[76..].chunks_mut(24) {
+        let offset_ms = i64::from_le_bytes(baseline[..8].try_into().unwrap()) - hours * 3_600_000;
+        baseline[..8].copy_from_slice(&offset_ms.to_le_bytes());
+    }
+    bytes.extend(blake3::hash(&bytes).as_bytes());
     std::fs::write(dir.join("CLOCK"), bytes).unwrap();
 }
 

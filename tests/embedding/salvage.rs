@@ -228,7 +228,7 @@ fn damage_to_the_clock_file_revives_no_expired_key_unnamed() {
     assert_eq!((exported(), losses()), (vec![b"lasting".to_vec()], Vec::new()));
 
     // On a busy machine, the map may have removed the token before its close.
-    RottingMap::flip(&dir.path().join("CLOCK"), 120, 1);
+    RottingMap::flip(&dir.path().join("CLOCK"), 224, 1);
     let has_token = restore::look(&[dir.path().into()]).unwrap().pairs() == 2;
     assert_eq!((exported(), losses() == [Loss::Ttls]), (vec![b"lasting".to_vec()], has_token));
 }

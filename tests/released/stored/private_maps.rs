@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use raftmap::errors::StartError;
 use raftmap::{Keys, Node, OpenOptions};
 use raftmap_storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
 use support::{DEADLINE, within_deadline};
@@ -33,11 +34,13 @@ fn the_first_lock_after_the_open_of_an_old_map_is_hidden_from_its_keys() {
 }
 
 #[tokio::test]
-async fn a_map_of_version_5_on_a_full_disk_is_read_and_deletes() {
+async fn an_old_map_on_a_full_disk_is_read_and_deletes_once_it_has_the_space_that_its_refusal_names() {
     for name in [SHARED_CLOSED, v0_8::PRIVATE_IN_TABLES] {
         let disk = copy_to_full_disk(&v0_8::unpack().path().join(name));
         let mut now = v0_8::contents_of(name);
 
+        let needed_bytes = refusal_beside_a_read_only_open(&disk, &now).await;
+        disk.set_quota(Some(disk.used() + needed_bytes));
         let node = open_and_read(&disk, &now).await;
         assert!(within_deadline(node.delete("color")).await.unwrap());
         now.pairs.remove("color");
@@ -56,10 +59,11 @@ async fn an_old_map_on_a_disk_that_takes_no_write_is_read_and_takes_writes_once_
         let disk = copy_to_full_disk(&folder.path().join(name));
         let on = Some(FsOperation::WriteAt);
         disk.schedule_fault(ScheduledFsFault { on, after: 0, effect: FaultEffect::Enospc, lasting: true });
-        let node = open_and_read(&disk, &written).await;
+        refusal_beside_a_read_only_open(&disk, &written).await;
 
         disk.set_quota(None);
         disk.heal();
+        let node = open_and_read(&disk, &written).await;
         support::eventually("a write", async || within_deadline(node.put("new", "")).await).await;
         assert_is_usable(&node.with_deadline(DEADLINE)).await;
     }
@@ -72,6 +76,19 @@ fn copy_to_full_disk(dir: &Path) -> ModelFs {
     }
     disk.set_quota(Some(disk.used()));
     disk
+}
+
+/// Reads the map read-only, and returns the space that an open for writing asks for.
+async fn refusal_beside_a_read_only_open(disk: &ModelFs, wanted: &Contents) -> u64 {
+    let open = |options| within_deadline(Node::open_on(disk.clone(), MODEL_DIR.into(), options));
+    let reader = open(OpenOptions::new().read_only()).await.unwrap();
+    assert_has_pairs(&reader.with_deadline(DEADLINE), wanted).await;
+    reader.shutdown().await.unwrap();
+
+    match open(OpenOptions::new()).await {
+        Err(StartError::NoSpaceToMigrate { needed_bytes, .. }) => needed_bytes,
+        other => panic!("{other:?}"),
+    }
 }
 
 async fn open_and_read(disk: &ModelFs, wanted: &Contents) -> Node {
