@@ -326,6 +326,13 @@ impl World {
             // The operator removes the limits from the configuration, so that the node takes those of its map.
             self.nodes[node_index].config.limits = Limits::default();
             self.schedule_start_within(node_index, Duration::from_secs(2));
+        } else if why.contains("ends at entry 0@0: the files are from different moments")
+            && self.nodes[node_index].join.is_empty()
+            && self.nodes[node_index].config.peers.is_empty()
+        {
+            // Case U74. The node has crashed amid its first snapshot, and only its flags could show that it is not alone.
+            self.set_peer_flags(node_index, super::mistakes::PeerFlagChoice::Join);
+            self.schedule_start_within(node_index, Duration::from_secs(2));
         } else if why.contains("offset")
             && (self.nodes[node_index].volume.is_damaged || why.contains("FORGOT"))
         {
