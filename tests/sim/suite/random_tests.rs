@@ -28,7 +28,12 @@ fn worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resen
     let tally = run_seeds(
         "worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resent",
         12,
-        |nth| nth_world_with(Feature::Packs, 0, nth),
+        |nth| match nth % 4 {
+            3 => Setup::draw(nth_seed(0, nth, |features| {
+                features.has(Feature::Packs) && features.has(Feature::NoLead)
+            })),
+            _ => nth_world_with(Feature::Packs, 0, nth),
+        },
     );
     tally.print();
     let usual = [

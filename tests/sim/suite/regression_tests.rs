@@ -24,7 +24,7 @@ fn a_flush_that_waits_for_space_releases_the_merged_tables() {
 #[test]
 fn a_member_keeps_its_tables_until_a_quorum_of_the_others_holds_their_entries() {
     assert_reaches(
-        Setup::draw(110_000_000_003),
+        redrawn(110_000_000_003, 110_000_094_083),
         "a member kept its tables because too few others held their entries",
     );
 }
@@ -46,7 +46,7 @@ fn a_member_that_crashes_after_dropping_its_tables_starts_again() {
 /// A slow leader's merge filled its disk for a moment, and writes were refused.
 #[test]
 fn a_write_waits_for_the_space_that_a_merge_has_borrowed() {
-    assert_reaches(redrawn(4_001_003, 4_121_963), "a write waited for the space that a job was returning");
+    assert_reaches(redrawn(4_001_003, 4_135_403), "a write waited for the space that a job was returning");
 }
 
 /// The log kept the bound of a disk that was full at its start.
