@@ -2,7 +2,7 @@
 //!
 //! The format is bincode 2's standard configuration: little-endian, varint integers, enums by variant number, structs in field
 //! order. A variant may therefore only be added at the end, which the golden tests of each format enforce. A struct that must be
-//! able to gain fields uses [`fields`].
+//! able to gain fields uses the module `fields`.
 //!
 //! Input from a disk or a peer is untrusted. Its total length is checked first, and no length inside it is trusted
 //! until that many bytes are present. Trailing bytes are refused. So is any encoding that is not *canonical*, that is,

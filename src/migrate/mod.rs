@@ -5,17 +5,17 @@
 //!
 //! 1. Check that the disk has room. After a refusal, the earlier release still opens the directory.
 //! 2. Give `NODE` the present format, with a note of the earlier one. No earlier release opens the directory from here on.
-//! 3. Convert [`clock`], [`peers`] and [`ttls`]. Each replaces one file in one step, and skips a file that is converted.
+//! 3. Convert `clock`, `peers` and `ttls`. Each replaces one file in one step, and skips a file that is converted.
 //! 4. Remove the note from `NODE`.
 //!
-//! So a crash leaves either the old directory, or one whose next open repeats steps 3 and 4. [`lineage`] needs the map's limits and
+//! So a crash leaves either the old directory, or one whose next open repeats steps 3 and 4. `lineage` needs the map's limits and
 //! its configuration, so the open calls it later.
 //!
 //! A restore must not change its sources, and reads their old files through the same modules. The writes of a read-only open stay
 //! in memory.
 //!
 //! A change of the *replicated* state cannot be a step here, because each member's snapshot ends at another entry. It must be an
-//! entry in the log, such as the one that gives [static voters](crate::raft::membership::static_voters) their disk ids.
+//! entry in the log, such as the one that gives static voters their disk ids.
 
 pub(crate) mod backup_age;
 pub(crate) mod clock;

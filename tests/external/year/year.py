@@ -133,7 +133,9 @@ class Team:
         status = [self.command, "status", "--json", "--servers", servers, "--identity", self.secret]
         nodes = json.loads(subprocess.run(status, check=False, capture_output=True).stdout)["nodes"]
         loaded = [node.get("ca") for node in nodes]
-        return all(ca and len(ca["trusted"]) == trusted and ca["issuer"] == ca["trusted"][-1] for ca in loaded)
+        return all(
+            ca and len(ca["trusted"]) == trusted and ca["issuer"] == ca["trusted"][-1] for ca in loaded
+        )
 
     def check_health(self):
         for server in self.servers.values():

@@ -2,7 +2,7 @@
 //!
 //! A backup is read from an *image*, a copy of the map at one log index that later writes do not change:
 //!
-//! 1. The client asks for an image. [`BackupImages::hold`] keeps the image, and responds with a number for it.
+//! 1. The client asks for an image. [`BackupImages`] keeps the image, and responds with a number for it.
 //! 2. The client requests the image's content in *parts*, in order and by byte offset ([`BackupImages::send_part`]). It
 //!    may request the latest part again, in case the response was lost.
 //! 3. The image is released when the client disconnects or stops asking.
