@@ -16,6 +16,9 @@
 #[path = "../wire/bare.rs"]
 #[allow(dead_code, reason = "the suite `wire` uses the rest")]
 mod bare;
+#[path = "../wire/endpoints.rs"]
+#[allow(dead_code, reason = "the suite `wire` uses the rest")]
+mod endpoints;
 
 mod commands;
 mod embedded;

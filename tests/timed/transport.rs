@@ -20,9 +20,9 @@ use raftmap_net::*;
 use support::{DEADLINE, free_address};
 use tokio::runtime::Runtime;
 
-use self::endpoints::*;
 use self::world::ServerFixture;
 use crate::bare::{self, CLIENT_ALPN, HELLO, REPLY, REQUEST, frame};
+use crate::endpoints::*;
 
 /// Fails the test unless `step` takes from `least` to `most` milliseconds.
 #[track_caller]

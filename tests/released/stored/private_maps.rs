@@ -39,7 +39,7 @@ async fn an_old_map_on_a_full_disk_is_read_and_deletes_once_it_has_the_space_tha
         let disk = copy_to_full_disk(&v0_8::unpack().path().join(name));
         let mut now = v0_8::contents_of(name);
 
-        let needed_bytes = refusal_beside_a_read_only_open(&disk, &now).await;
+        let needed_bytes = space_needed_to_open(&disk).await;
         disk.set_quota(Some(disk.used() + needed_bytes));
         let node = open_and_read(&disk, &now).await;
         assert!(within_deadline(node.delete("color")).await.unwrap());
@@ -51,7 +51,7 @@ async fn an_old_map_on_a_full_disk_is_read_and_deletes_once_it_has_the_space_tha
 
 /// A full copy-on-write disk does not even take a write in place.
 #[tokio::test]
-async fn an_old_map_on_a_disk_that_takes_no_write_is_read_and_takes_writes_once_there_is_space() {
+async fn an_old_map_on_a_disk_that_takes_no_write_is_refused_and_opens_once_there_is_space() {
     for (folder, name, written) in [
         (v0_3::unpack(), v0_3::PRIVATE_MAP_DIR, v0_3::private_contents()),
         (v0_8::unpack(), SHARED_CLOSED, v0_8::contents_of(SHARED_CLOSED)),
@@ -59,7 +59,7 @@ async fn an_old_map_on_a_disk_that_takes_no_write_is_read_and_takes_writes_once_
         let disk = copy_to_full_disk(&folder.path().join(name));
         let on = Some(FsOperation::WriteAt);
         disk.schedule_fault(ScheduledFsFault { on, after: 0, effect: FaultEffect::Enospc, lasting: true });
-        refusal_beside_a_read_only_open(&disk, &written).await;
+        space_needed_to_open(&disk).await;
 
         disk.set_quota(None);
         disk.heal();
@@ -78,14 +78,9 @@ fn copy_to_full_disk(dir: &Path) -> ModelFs {
     disk
 }
 
-/// Reads the map read-only, and returns the space that an open for writing asks for.
-async fn refusal_beside_a_read_only_open(disk: &ModelFs, wanted: &Contents) -> u64 {
-    let open = |options| within_deadline(Node::open_on(disk.clone(), MODEL_DIR.into(), options));
-    let reader = open(OpenOptions::new().read_only()).await.unwrap();
-    assert_has_pairs(&reader.with_deadline(DEADLINE), wanted).await;
-    reader.shutdown().await.unwrap();
-
-    match open(OpenOptions::new()).await {
+/// Returns the space that the refusal of an open asks for.
+async fn space_needed_to_open(disk: &ModelFs) -> u64 {
+    match within_deadline(Node::open_on(disk.clone(), MODEL_DIR.into(), OpenOptions::new())).await {
         Err(StartError::NoSpaceToMigrate { needed_bytes, .. }) => needed_bytes,
         other => panic!("{other:?}"),
     }

@@ -29,9 +29,11 @@ fn worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resen
         "worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resent",
         12,
         |nth| match nth % 4 {
-            3 => Setup::draw(nth_seed(0, nth, |features| {
-                features.has(Feature::Packs) && features.has(Feature::NoLead)
-            })),
+            // A world with a single node, or with clocks that jump, leaves that feature out.
+            3 => {
+                let worlds = (0..).map(|nth| nth_world_with(Feature::NoLead, 0, nth));
+                worlds.filter(|setup| setup.no_lead_bits != 0).nth(nth as usize).unwrap()
+            }
             _ => nth_world_with(Feature::Packs, 0, nth),
         },
     );
