@@ -91,7 +91,7 @@ fn a_log_opens_without_space_for_its_repair_and_survives_any_crash_afterwards() 
     };
 
     // The disk fills before a batch, before its witness, or after both; and then at each write of the repair.
-    for (before_kill, in_repair) in [(0, 0), (1, 0), (1, 1), (1, 2), (2, 0), (2, 1)] {
+    for (before_kill, in_repair) in [(0, 0), (0, 1), (0, 2), (1, 0), (1, 1), (2, 0), (2, 1)] {
         let mut world = World::new(1, true);
         world.run(&[Vote, Append(1, 300), Sync, Maintenance]).unwrap();
         world.fs.schedule_fault(full_after(before_kill));
