@@ -1,8 +1,5 @@
 //! Bounds on the transport's times, mostly with its default limits. The suite `wire` has the outcomes.
 
-#[path = "../wire/endpoints.rs"]
-#[allow(dead_code, reason = "the suite `wire` uses the rest")]
-mod endpoints;
 #[path = "../wire/world.rs"]
 #[allow(dead_code, reason = "the suite `wire` uses the rest")]
 mod world;
@@ -22,7 +19,7 @@ use tokio::runtime::Runtime;
 
 use self::world::ServerFixture;
 use crate::bare::{self, CLIENT_ALPN, HELLO, REPLY, REQUEST, frame};
-use crate::endpoints::*;
+use crate::endpoints::{self, *};
 
 /// Fails the test unless `step` takes from `least` to `most` milliseconds.
 #[track_caller]
