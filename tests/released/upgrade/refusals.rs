@@ -54,7 +54,7 @@ async fn init_refuses_to_found_a_restored_cluster_beside_a_member_of_the_release
         "--dir",
         dir,
     ];
-    call(&cluster, &Build::Current.command(), &restore);
+    CommandOutput::run(cluster.operator_command(&Build::Current.command()).args(restore)).expect_code(0);
     cluster.spawn_as(2, &Build::Current.command(), &[]);
 
     let mut init = cluster.operator_command(&Build::Current.command());
