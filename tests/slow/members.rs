@@ -406,7 +406,7 @@ async fn status_does_not_report_a_wiped_member_as_a_voter() {
     let shown = |at: usize| {
         ["seat", "level", "speaks", "boot"].map(|field| status["nodes"][at][field].to_string()).join(" ")
     };
-    assert_eq!([shown(0), shown(1)], [r#""voter" 2 7 1"#, r#""waiting" null 7 1"#]);
+    assert_eq!([shown(0), shown(1)], [r#""voter" 2 8 1"#, r#""waiting" null 8 1"#]);
     assert_eq!(status["cluster_version"], 8);
 }
 
