@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use raftmap_storage::types::NodeId;
+use raftmap_storage::types::{DiskId, NodeId};
 
 use super::files::{PeerStartRecord, PeerStartRecords};
 use super::peer_errors::RecentErrors;
@@ -55,6 +55,9 @@ impl PeerHandshake {
 pub(super) struct Peer {
     /// The peer's latest incarnation that had a log. The file `PEERS` keeps this record across restarts.
     pub(super) last_start: Option<PeerStartRecord>,
+    /// The latest disk size that the peer has reported, with the id of its data directory. A peer reports it before it has a log,
+    /// and so before it has a start record, and does not repeat it.
+    pub(super) reported_disk_space: Option<(DiskId, u64)>,
     /// The latest handshake that was admitted in this run. It stays after the peer has disconnected.
     pub(super) contact: Option<PeerHandshake>,
     pub(super) connection: ConnectionState,

@@ -33,7 +33,9 @@ impl Membership {
 
         let peer = self.admission.peer_mut(contact.id);
         let previous = peer.last_start;
-        let current = start_record_of(contact, previous);
+        let mut current = start_record_of(contact, previous);
+        let reported = peer.reported_disk_space.filter(|(disk, _)| *disk == current.disk);
+        current.disk_space = current.disk_space.or(reported.map(|(_, size)| size));
         peer.last_start = Some(current);
 
         if previous == Some(current) {
@@ -67,8 +69,9 @@ impl Membership {
         report: MemberTableReport,
         effects: &mut impl MembershipEffects,
     ) {
-        let last_start = self.admission.peers.get(contact.id).and_then(|peer| peer.last_start);
-        let Some(previous) = last_start else { return };
+        let peer = self.admission.peer_mut(contact.id);
+        peer.reported_disk_space = report.disk_space.map(|size| (contact.hello().disk, mark_as_size(size)));
+        let Some(previous) = peer.last_start else { return };
         if previous.disk != contact.hello().disk {
             return;
         }
