@@ -117,13 +117,17 @@ fn maps_with_more_tables_than_their_process_has_descriptors_open_and_go_through_
                 .count()
         };
 
-        // Alone in the process, a map keeps each table of a load in key order.
-        let map = open(0).unwrap();
-        for round in 0..16 {
-            load(&map, round * 150..(round + 1) * 150).unwrap();
+        // Alone in the process, a map keeps each table of a load in key order. A slow disk makes fewer and larger ones.
+        let mut rows = 0;
+        while rows == 0 || tables(0) as u64 * u64::from(MAPS) <= LIMIT - 30 {
+            assert!(rows < 20_000, "{} tables", tables(0));
+            let map = open(0).unwrap();
+            for _ in 0..16 {
+                load(&map, rows..rows + 150).unwrap();
+                rows += 150;
+            }
+            map.close().unwrap();
         }
-        map.close().unwrap();
-        assert!(tables(0) as u64 * u64::from(MAPS) > LIMIT - 30, "{} tables", tables(0));
         for map in 1..MAPS {
             support::copy_dir(&home.join("0"), &home.join(map.to_string()));
         }
@@ -134,7 +138,7 @@ fn maps_with_more_tables_than_their_process_has_descriptors_open_and_go_through_
             for map in maps {
                 // The first run only reads.
                 load(&map, 0..run.min(1) * 140).unwrap();
-                assert_eq!(map.len().unwrap(), 2_400);
+                assert_eq!(map.len().unwrap(), u64::from(rows));
                 map.close().unwrap();
             }
         }
