@@ -252,21 +252,7 @@ mod tests {
         assert!(
             unlisted_addresses_to_dial(&init, &reported).iter().all(|at| !at.as_str().starts_with("10."))
         );
-        let info = |(node, disk, state)| {
-            let disk = DiskId([disk; 16]);
-            (
-                address("other:1"),
-                ClusterInfo {
-                    node,
-                    disk,
-                    cluster_id: None,
-                    state,
-                    advises_join: false,
-                    is_learner: false,
-                    restored: None,
-                },
-            )
-        };
+        let info = |(node, disk, state)| (address("other:1"), ClusterInfo::sample(node, disk, state));
         match check_reported_addresses(&init, &reported, &at_other.map(info).into_iter().collect()) {
             Ok(None) => "bootstraps".into(),
             Ok(Some(why)) => format!("waits: {why}"),

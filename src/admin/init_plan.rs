@@ -174,8 +174,6 @@ fn describe_missing_response(id: u64, address: &Address, why: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raftmap_storage::types::DiskId;
-
     use super::*;
     use crate::wire::cluster::BootstrapState::{AwaitsInit, AwaitsLeader, HasLog, Initializing};
 
@@ -185,13 +183,9 @@ mod tests {
             let info = reported_state.map(|(state, id)| {
                 let cluster_id = id.map(|byte| ClusterUuid::from_bytes([byte; 16]));
                 ClusterInfo {
-                    node,
-                    disk: DiskId([node as u8; 16]),
                     cluster_id,
-                    state,
-                    advises_join: false,
                     is_learner: node == 4,
-                    restored: None,
+                    ..ClusterInfo::sample(node, node as u8, state)
                 }
             });
             (node, (format!("n{node}:1").parse().unwrap(), info.ok_or_else(|| "silence".into())))

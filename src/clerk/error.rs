@@ -446,6 +446,7 @@ impl Error {
             | Self::Contended
             | Self::DeadlineExceeded { .. }
             | Self::Stopped => true,
+
             Self::Unknown(_)
             | Self::SessionExpired
             | Self::QuotaExceeded { .. }

@@ -35,7 +35,8 @@ impl StateMachine {
                 }
             }
             Ok((None, slot)) => {
-                let (at, reply) = (self.applied.index, CachedReply::CANCELLED);
+                let at = self.applied.index;
+                let reply = CachedReply::CANCELLED;
                 slot.record(ExecutedRequest { sequence: id.sequence, at, reply, fingerprint: None });
                 ApplyOutcome::Cancelled { at }
             }

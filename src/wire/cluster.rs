@@ -36,6 +36,15 @@ pub struct ClusterInfo {
     pub restored: Option<Box<RestoredCopy>>,
 }
 
+#[cfg(test)]
+impl ClusterInfo {
+    /// A node without a cluster id, on a disk whose id repeats the byte `disk`.
+    pub(crate) fn sample(node: u64, disk: u8, state: BootstrapState) -> Self {
+        let disk = DiskId([disk; 16]);
+        Self { node, disk, cluster_id: None, state, advises_join: false, is_learner: false, restored: None }
+    }
+}
+
 tagged_fields!(ClusterInfo {
     1 => node: u64,
     2 => disk: DiskId,
@@ -59,7 +68,7 @@ pub enum BootstrapState {
     Initializing,
     /// The node has a log.
     HasLog,
-    /// The node has a restored map, and serves nothing until `init` has founded a cluster.
+    /// The node has a restored map, and serves nothing yet. Unless it is a single node, it waits for `init`.
     Restored,
 }
 

@@ -15,16 +15,7 @@ fn cluster(byte: u8) -> ClusterUuid {
 }
 
 fn node(id: u64, state: BootstrapState) -> ClusterInfo {
-    let disk = DiskId([id as u8; 16]);
-    ClusterInfo {
-        node: id,
-        disk,
-        cluster_id: None,
-        state,
-        advises_join: false,
-        is_learner: false,
-        restored: None,
-    }
+    ClusterInfo::sample(id, id as u8, state)
 }
 
 /// Node `id`, restored from sources of the cluster 0xAA that end at this index and term, and list the nodes 1 to 4.

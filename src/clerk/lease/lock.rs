@@ -392,7 +392,8 @@ impl LeasedKeyGuard {
             Standing::Holds | Standing::Gone => Ok(QueueCheck::Lost),
             Standing::Waits(mut wait) => {
                 progress.on_must_wait();
-                let (cursor, own) = (WatchCursor { keys: wait.keys.clone(), after }, &self.entry.key);
+                let cursor = WatchCursor { keys: wait.keys.clone(), after };
+                let own = &self.entry.key;
                 self.clerk.wait_for_event(cursor, |event| wait.is_ended_by(event, own)).await?;
                 Ok(QueueCheck::Changed)
             }
