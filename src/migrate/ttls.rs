@@ -103,8 +103,13 @@ impl<'a, F: Fs> TableWithoutTtls<'a, F> {
             Err(SnapshotError::Missing { .. }) if tables.has_dropped_tables() => None,
             cover => cover?.pop(),
         };
-        let newest = newest.filter(|newest| !are_held_by(newest.format()));
-        Ok(newest.map(|table| Self { dir, tables, table, file }))
+        let Some(table) = newest.filter(|newest| !are_held_by(newest.format())) else { return Ok(None) };
+
+        // Damage must show while the earlier release can still open the directory.
+        if let Some(pairs) = MergedTableView::merged(std::slice::from_ref(&table), TombstonePolicy::KeepAll) {
+            pairs.for_each(|| false, |_| Ok(()))?;
+        }
+        Ok(Some(Self { dir, tables, table, file }))
     }
 
     /// Returns an upper bound of the disk space that [`Self::add_ttls`] needs, in bytes.

@@ -172,3 +172,19 @@ fn a_disk_that_is_too_full_is_refused_with_an_amount_that_suffices() {
         migrate(&disk, Path::new(DIR), &mut wal, &log, false).unwrap();
     }
 }
+
+#[test]
+fn a_damaged_table_that_must_be_converted_is_refused_and_leaves_the_directory_to_its_release() {
+    let [_, disk] = old_disks();
+    let tables = disk.files().into_iter().filter(|path| path.to_str().unwrap().contains("/table-"));
+    for table in tables {
+        let mut bytes = disk.peek(&table).unwrap();
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        disk.put(&table, bytes);
+    }
+
+    let (mut wal, log) = recover(&disk);
+    assert_matches!(migrate(&disk, Path::new(DIR), &mut wal, &log, false), Err(MigrationError::Storage(_)));
+    assert!(has_old_format(&disk));
+}
