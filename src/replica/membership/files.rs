@@ -126,8 +126,7 @@ pub struct PeerStartRecord {
     pub boot: u64,
     /// The peer's memory limit in bytes. `None` if it knows of none.
     pub memory: Option<u64>,
-    /// The bytes that the peer's disk has for [tables](crate::replica::tables). `None` until the peer has reported
-    /// them.
+    /// The size of the peer's disk in bytes. `None` until the peer has reported it.
     pub disk_space: Option<u64>,
 }
 

@@ -83,7 +83,6 @@ pub use self::join::{LeaderResponse, RequestToLeader};
 pub use self::peers::{HandshakeRefusalCause, PeerHandshake};
 use self::records::StoredRecords;
 pub use self::repair::{MemberRecord, QuarantinedFiles, check_may_quarantine};
-pub(crate) use self::resources::marked_size;
 use self::restored::RestoreRecord;
 use self::roster::Roster;
 pub use self::start::{MembershipSettings, RecoveredMembership};

@@ -22,8 +22,8 @@ impl Membership {
         self.admission.peers.connected().any(|connected| connected.id == peer)
     }
 
-    /// Returns the bytes that a peer's disk has for tables, according to the peer's last report.
-    pub fn peer_table_capacity(&self, peer: NodeId) -> Option<u64> {
+    /// Returns the size of a peer's disk in bytes, according to the peer's last report.
+    pub fn peer_disk_size(&self, peer: NodeId) -> Option<u64> {
         self.admission.peers.get(peer)?.last_start?.disk_space
     }
 
@@ -65,30 +65,5 @@ impl Membership {
                 self.resend_handshake(peer, effects);
             }
         }
-    }
-}
-
-/// Releases up to 0.7.0 rounded a capacity down to seven bits, so from this many bytes on theirs is even.
-const ROUNDED_CAPACITY_MIN: u64 = 128;
-
-/// Returns what `PEERS` stores for a disk of `size` bytes. The lowest bit marks a size.
-pub(super) fn mark_as_size(size: u64) -> u64 {
-    size | 1
-}
-
-/// Returns the size of the disk that `PEERS` states as `disk_space`. Returns `None` for the figure of a release up to
-/// 0.7.0, which is the free space plus the member's own files, and so shrinks as other programs fill the disk.
-pub(crate) fn marked_size(disk_space: u64) -> Option<u64> {
-    let is_marked = disk_space >= ROUNDED_CAPACITY_MIN && disk_space % 2 == 1;
-    is_marked.then(|| disk_space - 1)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_capacity_that_release_0_7_has_stored_does_not_pass_for_the_size_of_a_disk() {
-        assert_eq!([mark_as_size(24 << 20), 24 << 20, 3].map(marked_size), [Some(24 << 20), None, None]);
     }
 }

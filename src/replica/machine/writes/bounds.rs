@@ -26,7 +26,6 @@ use crate::kv::{FootprintGrowth, Proposal, Request, StateMachine, WriteRef};
 use crate::raft::ProposeError;
 use crate::replica::bounds::{BoundsView, Disks, Resources, Verdict, Voter};
 use crate::replica::machine::{Replica, ReplicaEnvironment, Requester};
-use crate::replica::membership::marked_size;
 use crate::replica::tables::ChangeOutlook;
 use crate::wire::client::{Refusal, response_for_outcome};
 use crate::wire::quota::Quota;
@@ -111,9 +110,8 @@ impl Replica {
 
         // A member with tables reports that it moves a map of any size to them.
         let has_tables = self.transfers.report_of(id).map_bytes == Some(0);
-        let reported = self.membership.peer_table_capacity(id);
-        let size = reported.and_then(marked_size);
-        Voter { id, memory, table_disk: size.or(reported), snapshot_disk: size, has_tables }
+        let size = self.membership.peer_disk_size(id);
+        Voter { id, memory, table_disk: size, snapshot_disk: size, has_tables }
     }
 
     /// Returns the facts that the bounds decide by. The view borrows only `map`, so the bounds can change meanwhile.

@@ -14,7 +14,6 @@
 use crate::replica::effects::MembershipEffects;
 use crate::replica::membership::admission::without_id;
 use crate::replica::membership::files::{PeerStartRecord, StateFileWrite};
-use crate::replica::membership::resources::mark_as_size;
 use crate::replica::membership::{Membership, PeerHandshake};
 use crate::wire::table_report::MemberTableReport;
 
@@ -70,15 +69,14 @@ impl Membership {
         effects: &mut impl MembershipEffects,
     ) {
         let peer = self.admission.peer_mut(contact.id);
-        peer.reported_disk_space = report.disk_space.map(|size| (contact.hello().disk, mark_as_size(size)));
+        peer.reported_disk_space = report.disk_space.map(|size| (contact.hello().disk, size));
         let Some(previous) = peer.last_start else { return };
         if previous.disk != contact.hello().disk {
             return;
         }
 
         let may_use_tables = report.map_bytes.is_some();
-        let disk_space =
-            if may_use_tables { report.disk_space.map(mark_as_size).or(previous.disk_space) } else { None };
+        let disk_space = if may_use_tables { report.disk_space.or(previous.disk_space) } else { None };
         if disk_space != previous.disk_space {
             self.admission.peer_mut(contact.id).last_start = Some(PeerStartRecord { disk_space, ..previous });
             self.store_peers_file(effects);

@@ -1,6 +1,7 @@
 //! Logs that are told apart by the hello alone, and what a node remembers of its peers' data directories.
 
 use super::*;
+use crate::wire::table_report::MemberTableReport;
 
 impl TestNode {
     /// A peer calls.
@@ -241,4 +242,21 @@ fn the_memory_limit_of_an_offline_voter_is_remembered_across_a_restart() {
         NodeSetup { recovered, ..NodeSetup::at_version_1(1) }.start().membership.voter_memory_limits().min(),
         Some((300 << 20, NodeId(3)))
     );
+}
+
+/// The members of a new cluster report their disks while they wait for `init`, and do not repeat that.
+#[test]
+fn the_disk_size_that_an_empty_peer_reports_counts_once_that_directory_has_a_log() {
+    for (on, size) in [(3, Some(1 << 30)), (7, None)] {
+        let mut node = NodeSetup::empty(1).start();
+        assert_eq!(node.accept(&NodeSetup::empty(3).start()), None);
+        let report =
+            MemberTableReport { map_bytes: Some(0), disk_space: Some(1 << 30), ..Default::default() };
+        node.deliver_event(PeerEvent::Note(NodeId(3), PeerNote::Tables(report)));
+        node.deliver_event(PeerEvent::Disconnected(NodeId(3)));
+
+        let founded = configuration_with_disks(CLUSTER_A, &[(1, 1), (3, on)]);
+        assert_eq!(node.accept(&NodeSetup::with_snapshot(3, founded).on_disk(on).start()), None);
+        assert_eq!(node.membership.peer_disk_size(NodeId(3)), size);
+    }
 }
