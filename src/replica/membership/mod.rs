@@ -83,7 +83,7 @@ pub use self::join::{LeaderResponse, RequestToLeader};
 pub use self::peers::{HandshakeRefusalCause, PeerHandshake};
 use self::records::StoredRecords;
 pub use self::repair::{MemberRecord, QuarantinedFiles, check_may_quarantine};
-use self::restored::RestoreRecord;
+use self::restored::WaitingCopy;
 use self::roster::Roster;
 pub use self::start::{MembershipSettings, RecoveredMembership};
 pub use self::status::NotServing;
@@ -116,8 +116,8 @@ pub struct Membership {
     new_cluster: NewCluster,
     /// Whether this process has bootstrapped the log, with no other voter.
     bootstrapped_alone: bool,
-    /// The record of this node's [restored copy](restored), as long as the node waits for `init`.
-    restored: Option<RestoreRecord>,
+    /// This node's [restored copy](restored), as long as it does not serve.
+    restored: Option<WaitingCopy>,
 
     // Joining an existing cluster.
     /// This node's progress in joining its cluster.

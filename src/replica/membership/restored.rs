@@ -15,9 +15,10 @@
 //! | `Found`    | the initial members, and then its own record  | adds them, like a node that has just bootstrapped |
 //! | `SetAside` | [`RestoreStage::SetAside`] to its own record  | stops; its next start joins as an empty node      |
 //!
-//! `server::start::restored` decides at each start whether the node waits.
+//! `server::start::restored` decides at each start whether the node waits. A copy that needs no `init` still waits for three seconds,
+//! and *listens*. If a member of another cluster dials it meanwhile, it has taken a member's address, and waits for `init` after all.
 
-use raftmap_storage::types::{DiskId, Index};
+use raftmap_storage::types::{DiskId, Index, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::files::{STATE_FILE_BYTES_MAX, StateFileWrite, append_hash, strip_magic_and_hash};
@@ -31,6 +32,18 @@ use crate::wire::cluster::{ClusterInitRequest, RestoredCopy, RestoredCopyRequest
 
 /// The first bytes of `RAFTMAP-RESTORED`: its magic and its format version.
 const RESTORED_FILE_MAGIC: &[u8] = b"RAFTREST\x01\0\0\0";
+
+/// The ticks for which a copy listens (3 s). Some member of a working cluster dials a stopped one at least once a second.
+const LISTENING_TICKS: u64 = 300;
+
+/// A restored copy that does not serve yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WaitingCopy {
+    /// What the copy was restored from.
+    pub record: RestoreRecord,
+    /// Whether the copy needs no `init`, unless another cluster dials it.
+    pub is_listening: bool,
+}
 
 /// The content of `RAFTMAP-RESTORED`, which a restore leaves in the directory that it has written.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +61,7 @@ pub struct RestoreRecord {
 /// What a node does with a restored directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreStage {
-    /// The node serves: `init` has founded its cluster, or the directory is a private map whose sources had one member.
+    /// The node needs no `init`: that has founded its cluster, or the directory is a private map whose sources had one member.
     Serve,
     /// The node waits for `init`, unless it is alone and takes nobody's place.
     AwaitInit,
@@ -76,19 +89,67 @@ impl RestoreRecord {
 }
 
 impl Membership {
-    /// Returns whether this node holds a restored copy, and waits for `init`.
+    /// Returns whether this node holds a restored copy, and so serves nothing.
     pub fn holds_restored_copy(&self) -> bool {
         self.restored.is_some()
     }
 
-    /// Tells the operator what to do about a node that holds a restored copy. Returns `None` for any other node.
+    /// Tells the operator what a node that holds a restored copy waits for. Returns `None` for any other node.
     pub(super) fn describe_restored_copy(&self) -> Option<String> {
-        self.restored.as_ref()?;
-        Some(format!(
-            "node {} was restored, and serves nothing yet: stop the old cluster, start all new members, and run \
-             `admin::init` once; to only look at the data, restore it as a private map",
-            self.node_id()
-        ))
+        let advice = match (self.restored.as_ref()?.is_listening, self.member_of_other_cluster()) {
+            (_, Some(id)) => format!(
+                "it has met node {id} of another cluster. If this is a trial, stop it, and restore the data as a private map. \
+                 Otherwise stop the old cluster, start all new members, and run `admin::init` once"
+            ),
+            (true, None) => "it first checks for 3 s that no cluster uses its address".into(),
+            (false, None) => "stop the old cluster, start all new members, and run `admin::init` once; to only look at the \
+                              data, restore it as a private map"
+                .into(),
+        };
+        Some(format!("node {} was restored, and serves nothing yet: {advice}", self.node_id()))
+    }
+
+    /// Logs what a restored copy waits for.
+    pub(super) fn log_restored_copy(&self) {
+        let Some((copy, advice)) = self.restored.as_ref().zip(self.describe_restored_copy()) else { return };
+        if copy.is_listening {
+            tracing::info!("{advice}");
+        } else {
+            tracing::warn!("{advice}");
+        }
+    }
+
+    /// Returns a member of another cluster that this node has met within the last 20 s. The old cluster's members dial this node if
+    /// it has taken the address of one.
+    fn member_of_other_cluster(&self) -> Option<NodeId> {
+        let causes = [HandshakeRefusalCause::OtherCluster, HandshakeRefusalCause::Uninvited];
+        let mut peers = self.admission.peers.iter();
+        peers.find_map(|(id, peer)| causes.into_iter().any(|cause| peer.is_refused_for(cause)).then_some(id))
+    }
+
+    /// Lets a copy serve that has listened long enough, unless it has met another cluster.
+    pub(super) fn end_listening_if_due(&mut self, raft: &mut Raft, effects: &mut impl MembershipEffects) {
+        let Some(copy) = self.restored.as_mut().filter(|copy| copy.is_listening) else { return };
+        if self.now_tick < LISTENING_TICKS || self.fault.is_some() {
+            return;
+        }
+
+        copy.is_listening = false;
+        match self.member_of_other_cluster() {
+            Some(_) => self.log_restored_copy(),
+            None => self.release_restored_copy(raft, effects),
+        }
+    }
+
+    /// Lets this node take part in Raft, and so serve its copy.
+    fn release_restored_copy(&mut self, raft: &mut Raft, effects: &mut impl MembershipEffects) {
+        self.restored = None;
+        self.refresh_from_raft(raft, effects);
+
+        // Raft has not been told of the connections so far.
+        for contact in self.admission.peers.connected().cloned().collect::<Vec<_>>() {
+            self.on_connected(contact, raft, effects);
+        }
     }
 
     /// Carries out what `init` has decided about this node's restored copy. The decision is durable when this returns.
@@ -101,7 +162,7 @@ impl Membership {
         raft: &mut Raft,
         effects: &mut impl MembershipEffects,
     ) -> Result<(), String> {
-        let Some(record) = self.restored.clone().filter(|_| self.fault.is_none()) else {
+        let Some(WaitingCopy { record, .. }) = self.restored.clone().filter(|_| self.fault.is_none()) else {
             return Err(format!("node {} holds no restored copy that waits for init", self.node_id()));
         };
 
@@ -135,15 +196,12 @@ impl Membership {
             ));
         }
 
-        // The old cluster's members dial this node if it has taken the address of one. `init` may not reach them.
-        for (id, peer) in self.admission.peers.iter() {
-            let causes = [HandshakeRefusalCause::OtherCluster, HandshakeRefusalCause::Uninvited];
-            if causes.into_iter().any(|cause| peer.is_refused_for(cause)) {
-                return Err(format!(
-                    "node {} has met node {id} of another cluster within the last 20 s: stop that node",
-                    own.id
-                ));
-            }
+        // `init` may not reach that member.
+        if let Some(id) = self.member_of_other_cluster() {
+            return Err(format!(
+                "node {} has met node {id} of another cluster within the last 20 s: stop that node",
+                own.id
+            ));
         }
 
         // After a crash, the first file alone shows that the cluster is founded.
@@ -152,13 +210,7 @@ impl Membership {
         let stored = self.store_for_init(StateFileWrite::Restored(record), effects);
 
         tracing::info!("founding the restored cluster for `admin::init`");
-        self.restored = None;
-        self.refresh_from_raft(raft, effects);
-
-        // Raft has not been told of the connections so far.
-        for contact in self.admission.peers.connected().cloned().collect::<Vec<_>>() {
-            self.on_connected(contact, raft, effects);
-        }
+        self.release_restored_copy(raft, effects);
         stored
     }
 

@@ -22,7 +22,7 @@ use super::peers::PeerTable;
 use super::records::StoredRecords;
 use super::refresh::LogHistory;
 use super::repair::QuarantinedFiles;
-use super::restored::RestoreRecord;
+use super::restored::WaitingCopy;
 use super::roster::Roster;
 use super::{Membership, NewCluster};
 use crate::raft::membership::request::JoinerWantedRole;
@@ -65,8 +65,8 @@ pub struct RecoveredMembership {
     pub last_starts: PeerStartRecords,
     /// The files that were set aside so that the leader could rebuild this node, if any.
     pub quarantine: Option<QuarantinedFiles>,
-    /// The content of `RAFTMAP-RESTORED`, if the node must wait for `init`.
-    pub restored: Option<RestoreRecord>,
+    /// The content of `RAFTMAP-RESTORED`, if the node must not serve yet.
+    pub restored: Option<WaitingCopy>,
 }
 
 impl Membership {
@@ -126,9 +126,7 @@ impl Membership {
             membership.admission.set_log(summary);
         }
 
-        if let Some(advice) = membership.describe_restored_copy() {
-            tracing::warn!("{advice}");
-        }
+        membership.log_restored_copy();
 
         raft.set_cluster_id(membership.cluster_id());
         raft.set_start_record(found.boot.is_suspect, found.boot.is_stored);

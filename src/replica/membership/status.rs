@@ -169,7 +169,7 @@ impl Membership {
             state,
             advises_join: false,
             is_learner,
-            restored: self.restored.as_ref().map(|record| Box::new(record.copy.clone())),
+            restored: self.restored.as_ref().map(|waiting| Box::new(waiting.record.copy.clone())),
         }
     }
 }

@@ -31,6 +31,7 @@ impl Membership {
             self.run_upkeep(effects);
         }
 
+        self.end_listening_if_due(raft, effects);
         self.note_existing_cluster(raft, effects);
         self.refresh_from_raft(raft, effects);
 

@@ -314,7 +314,7 @@ impl<F: Fs> NodeOpener<'_, F> {
         // Steps 3 and 4: the check of a restored directory, and the replica.
         match self.check_restored(&recovered, loaded.map.limits())? {
             RestoredStart::Run => {}
-            RestoredStart::AwaitInit(record) => recovered.membership.restored = Some(record),
+            RestoredStart::Wait(copy) => recovered.membership.restored = Some(copy),
             RestoredStart::SetAside => return Ok(None),
         }
         self.build_node(recovered, tables, loaded).map(Some)

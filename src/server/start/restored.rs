@@ -3,22 +3,25 @@
 //! Such a directory is a [restored copy](crate::replica::membership::restored), which waits for `init`. A node needs no `init` if
 //! it has no other nodes to agree with, and cannot be taken for a member of a cluster that still works:
 //!
-//! | the node                                                       | its copy         |
-//! |----------------------------------------------------------------|------------------|
-//! | has no network                                                 | serves           |
-//! | lists other nodes                                              | waits for `init` |
-//! | is alone, and so was the sources' node                         | serves           |
-//! | is alone on loopback, where no address of the sources can lead | serves           |
-//! | is alone anywhere else                                         | waits for `init` |
+//! | the node                                                       | its copy             |
+//! |----------------------------------------------------------------|----------------------|
+//! | has no network                                                 | serves               |
+//! | lists other nodes                                              | waits for `init`     |
+//! | is alone, and so was the sources' node                         | listens, then serves |
+//! | is alone on loopback, where no address of the sources can lead | listens, then serves |
+//! | is alone anywhere else                                         | waits for `init`     |
 //!
-//! A copy that has served in this way is a map of its own, and may grow into a cluster. But it may also have been a test. So as long
-//! as it has one member, it still waits for `init` where an address of one of several old members can lead.
+//! The sources do not know the members that their cluster has gained since. That is why the copy first *listens*: a cluster that works
+//! keeps dialling a stopped member's address.
+//!
+//! A copy that has served is a map of its own, and may grow into a cluster. But it may also have been a test. So as long as it has one
+//! member, it listens at each new address, and waits for `init` where an address of one of several old members can lead.
 
 use raftmap_storage::types::Position;
 
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::replica::membership::RecoveredMembership;
-use crate::replica::membership::restored::{RestoreRecord, RestoreStage};
+use crate::replica::membership::restored::{RestoreRecord, RestoreStage, WaitingCopy};
 use crate::server::options::NodeOptions;
 
 /// What a starting node does with its data directory.
@@ -26,8 +29,8 @@ use crate::server::options::NodeOptions;
 pub(super) enum RestoredStart {
     /// The node runs like any other.
     Run,
-    /// The node waits for `init`, with this record of its copy.
-    AwaitInit(RestoreRecord),
+    /// The node serves nothing yet.
+    Wait(WaitingCopy),
     /// The files are moved to the folder `damaged`, and the node starts empty.
     SetAside,
 }
@@ -42,37 +45,35 @@ pub(super) fn decide_start(
     options: &NodeOptions,
 ) -> RestoredStart {
     let is_founding = found.cluster_record.as_ref().is_some_and(|cluster| cluster.init.is_some());
-    if record.stage == RestoreStage::Serve || is_founding || options.kind.is_private() {
+    let has_grown = newest.members_and_leaving_voters().count() > 1;
+    if is_founding || has_grown || options.kind.is_private() {
         return RestoredStart::Run;
     }
-    let takes_members_place = !record.was_alone && may_be_at_one_of(&record.copy.source_addresses, options);
 
     // A leader syncs an entry before it serves anybody.
     let has_served = last.index > record.last_index;
+    let takes_members_place = !record.was_alone && may_be_at_one_of(&record.copy.source_addresses, options);
+    let is_out_of_reach = options.is_on_loopback() && !takes_members_place;
+    let is_listening = match record.stage {
+        RestoreStage::Serve => true,
+        _ if has_served => !takes_members_place,
+        RestoreStage::SetAside { .. } if found.quarantine.is_none() => return RestoredStart::SetAside,
+        RestoreStage::SetAside { .. } => false,
+        RestoreStage::AwaitInit => !options.lists_other_nodes() && (record.was_alone || is_out_of_reach),
+    };
+
     if has_served {
-        if !takes_members_place || newest.members_and_leaving_voters().count() > 1 {
+        let advertised = Some(options.advertised_address());
+        if is_listening && newest.members.values().all(|member| member.address == advertised) {
             return RestoredStart::Run;
         }
 
         // The copy may have writes, so it compares only with copies of itself.
         record.copy.source_cluster_id = Some(record.copy.cluster_id);
         record.copy.source_end = last;
-        return RestoredStart::AwaitInit(RestoreRecord { last_index: last.index, ..record });
+        record.last_index = last.index;
     }
-
-    if matches!(record.stage, RestoreStage::SetAside { .. }) {
-        return if found.quarantine.is_none() {
-            RestoredStart::SetAside
-        } else {
-            RestoredStart::AwaitInit(record)
-        };
-    }
-
-    let is_out_of_reach = options.is_on_loopback() && !takes_members_place;
-    if !options.lists_other_nodes() && (record.was_alone || is_out_of_reach) {
-        return RestoredStart::Run;
-    }
-    RestoredStart::AwaitInit(record)
+    RestoredStart::Wait(WaitingCopy { record, is_listening })
 }
 
 /// Returns whether a client of the members at `addresses` could reach and accept the node of `options`.
@@ -90,15 +91,23 @@ fn may_be_at_one_of(addresses: &[Address], options: &NodeOptions) -> bool {
 mod tests {
     use raftmap_storage::types::{Index, NodeId};
 
+    use self::Expected::{AwaitsInit, Listens, Runs};
     use super::*;
     use crate::raft::membership::configuration::ClusterUuid;
     use crate::server::config::NodeConfig;
     use crate::wire::cluster::RestoredCopy;
 
-    /// Checks whether a node on `listen` that is changed by `flags` waits: with a fresh copy, and with one that has served. The
-    /// sources list the `members`.
+    #[derive(Debug, PartialEq)]
+    enum Expected {
+        Runs,
+        Listens,
+        AwaitsInit,
+    }
+
+    /// Checks how a node on `listen` that is changed by `flags` starts: with a fresh copy, with one that has served elsewhere, and
+    /// with one that has served there. The sources list the `members`.
     #[track_caller]
-    fn check(members: &[&str], listen: &str, flags: &[&str], expected: [bool; 2]) {
+    fn check(members: &[&str], listen: &str, flags: &[&str], expected: [Expected; 3]) {
         let copy = RestoredCopy {
             cluster_id: ClusterUuid::from_bytes([1; 16]),
             source_cluster_id: None,
@@ -106,35 +115,44 @@ mod tests {
             is_complete: true,
             source_addresses: members.iter().map(|address| address.parse().unwrap()).collect(),
         };
-        let was_alone = members.len() == 1;
-        let record = RestoreRecord { copy, was_alone, last_index: Index(9), stage: RestoreStage::AwaitInit };
+        let stage = if flags.contains(&"founded") { RestoreStage::Serve } else { RestoreStage::AwaitInit };
+        let record = RestoreRecord { copy, was_alone: members.len() == 1, last_index: Index(9), stage };
 
         let identity = flags.contains(&"identity").then(|| "secret".into());
         let config = NodeConfig { identity, ..NodeConfig::new(1, "dir", listen.parse().unwrap()) };
         let options = NodeOptions::of(config).join(flags.contains(&"join").then(|| "z:9".parse().unwrap()));
 
-        let alone = Configuration::from_bootstrap_voters(&[NodeId(1)].into());
-        let found = RecoveredMembership::default();
-        let start = |last| decide_start(record.clone(), Position::new(last, 1), &alone, &found, &options);
-        assert_eq!([9, 10].map(|last| start(last) != RestoredStart::Run), expected);
+        let start = |(last, address): (u64, &str)| {
+            let mut alone = Configuration::from_bootstrap_voters(&[NodeId(1)].into());
+            alone.members.values_mut().for_each(|member| member.address = address.parse().ok());
+            let found = RecoveredMembership::default();
+            match decide_start(record.clone(), Position::new(last, 1), &alone, &found, &options) {
+                RestoredStart::Wait(WaitingCopy { is_listening: true, .. }) => Listens,
+                RestoredStart::Wait(_) | RestoredStart::SetAside => AwaitsInit,
+                RestoredStart::Run => Runs,
+            }
+        };
+        assert_eq!([(9, listen), (10, "elsewhere:1"), (10, listen)].map(start), expected);
     }
 
     #[test]
-    fn a_restored_node_serves_at_once_only_if_it_is_alone_and_takes_no_members_place() {
+    fn a_restored_node_needs_no_init_only_if_it_is_alone_and_takes_no_members_place() {
         let cluster = ["a:7001", "b:7001", "c:7001"];
-        check(&cluster, "10.0.0.1:7001", &["identity"], [true, true]);
-        check(&cluster, "127.0.0.1:7001", &["identity"], [true, true]);
-        check(&cluster, "10.0.0.1:7999", &["identity"], [true, false]);
-        check(&cluster, "127.0.0.1:7999", &["identity", "join"], [true, false]);
-        check(&cluster, "127.0.0.1:7999", &["identity"], [false, false]);
-        check(&cluster, "127.0.0.1:7001", &[], [false, false]);
-        check(&["127.0.0.1:7001", "127.0.0.1:7002"], "127.0.0.1:7002", &[], [true, true]);
+        check(&cluster, "10.0.0.1:7001", &["identity"], [AwaitsInit, AwaitsInit, AwaitsInit]);
+        check(&cluster, "127.0.0.1:7001", &["identity"], [AwaitsInit, AwaitsInit, AwaitsInit]);
+        check(&cluster, "10.0.0.1:7999", &["identity"], [AwaitsInit, Listens, Runs]);
+        check(&cluster, "127.0.0.1:7999", &["identity", "join"], [AwaitsInit, Listens, Runs]);
+        check(&cluster, "127.0.0.1:7999", &["identity"], [Listens, Listens, Runs]);
+        check(&cluster, "127.0.0.1:7001", &[], [Listens, Listens, Runs]);
+        check(&cluster, "10.0.0.1:7001", &["identity", "join", "founded"], [Listens, Listens, Runs]);
+        let on_loopback = ["127.0.0.1:7001", "127.0.0.1:7002"];
+        check(&on_loopback, "127.0.0.1:7002", &[], [AwaitsInit, AwaitsInit, AwaitsInit]);
 
-        check(&["a:7001"], "10.0.0.1:7001", &["identity"], [false, false]);
-        check(&["a:7001"], "10.0.0.1:7001", &["identity", "join"], [true, false]);
+        check(&["a:7001"], "10.0.0.1:7001", &["identity"], [Listens, Listens, Runs]);
+        check(&["a:7001"], "10.0.0.1:7001", &["identity", "join"], [AwaitsInit, Listens, Runs]);
 
         // An earlier release has not recorded the members.
-        check(&[], "10.0.0.1:7001", &["identity"], [true, false]);
-        check(&[], "127.0.0.1:7001", &["identity"], [false, false]);
+        check(&[], "10.0.0.1:7001", &["identity"], [AwaitsInit, Listens, Runs]);
+        check(&[], "127.0.0.1:7001", &["identity"], [Listens, Listens, Runs]);
     }
 }

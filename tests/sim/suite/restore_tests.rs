@@ -26,6 +26,13 @@ fn running_cluster(seed: u64, layout: BootstrapLayout) -> World {
 
 /// So many members that have served their clients for a while.
 pub(crate) fn running_cluster_of(nodes: usize, seed: u64, layout: BootstrapLayout) -> World {
+    let mut world = World::new(setup_without_faults(nodes, seed, layout));
+    run_until_one_cluster(&mut world, &Vec::from_iter(0..nodes));
+    run_for(&mut world, seconds(1));
+    world
+}
+
+fn setup_without_faults(nodes: usize, seed: u64, layout: BootstrapLayout) -> Setup {
     let mut setup = Setup::with_operator(seed);
     (setup.nodes, setup.faults, setup.fault_duration) = (nodes, EnabledFaults::none(), seconds(1_000));
     (setup.net.loss, setup.net.late, setup.net.broken) = (0, 0, 0);
@@ -33,10 +40,7 @@ pub(crate) fn running_cluster_of(nodes: usize, seed: u64, layout: BootstrapLayou
     setup.clock_offsets = vec![Duration::ZERO; nodes];
     setup.operator.iter_mut().for_each(|operator| (operator.layout, operator.late_from) = (layout, nodes));
     setup.max_raft_state = None;
-    let mut world = World::new(setup);
-    run_until_one_cluster(&mut world, &Vec::from_iter(0..nodes));
-    run_for(&mut world, seconds(1));
-    world
+    setup
 }
 
 pub(crate) fn run_for(world: &mut World, time: Duration) {
@@ -310,6 +314,29 @@ fn a_trial_at_a_stopped_members_address_takes_no_write_and_fences_nobody_even_af
         assert_eq!(run_until_one_cluster(&mut world, &ALL_NODES), cluster);
         assert_eq!(world.nodes[2].process_number, 1);
     }
+}
+
+/// The backup lists one member, so its copy would need no `init`.
+#[test]
+fn a_trial_of_a_backup_from_before_the_cluster_grew_takes_no_write_at_a_stopped_members_address() {
+    let mut setup = setup_without_faults(3, 18, BootstrapLayout::Grown);
+    setup
+        .operator
+        .iter_mut()
+        .for_each(|operator| (operator.late_from, operator.start_skew) = (1, seconds(20)));
+    let mut world = World::new(setup);
+    run_until_one_cluster(&mut world, &[0]);
+    let backup = world.backup_of(0).unwrap();
+    assert_eq!(world.nodes[0].process.as_ref().unwrap().replica.raft().configuration().members.len(), 1);
+    let cluster = run_until_one_cluster(&mut world, &ALL_NODES);
+
+    let shelved = world.start_trial_in_place_of(0, &backup, false);
+    (0..world.clients.len()).for_each(|client| world.restart_client_at(client));
+    run_for(&mut world, seconds(30));
+    assert!(world.holds_restored_copy(0) && init_changes_nothing(&mut world, &[0]));
+
+    world.remount(0, shelved);
+    assert_eq!(run_until_one_cluster(&mut world, &ALL_NODES), cluster);
 }
 
 #[test]

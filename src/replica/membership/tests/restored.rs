@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::replica::membership::files::tests::{SAMPLE_DISK_ID, check_golden_file};
-use crate::replica::membership::restored::RestoreStage;
+use crate::replica::membership::restored::{RestoreRecord, RestoreStage};
 use crate::wire::cluster::{
     BootstrapState, ClusterInitRequest, InitialMember, RestoredCopy, RestoredCopyRequest,
 };
@@ -27,8 +27,14 @@ fn restored_copy() -> NodeSetup {
         ..configuration_with_disks(CLUSTER_B, &[(2, 8)])
     };
     let mut setup = NodeSetup::with_snapshot(2, configuration).on_disk(8).with_cluster_id(CLUSTER_B);
-    setup.recovered.restored = Some(record());
+    setup.recovered.restored = Some(WaitingCopy { record: record(), is_listening: false });
     setup
+}
+
+fn listening_copy() -> TestNode {
+    let mut setup = restored_copy();
+    setup.recovered.restored = Some(WaitingCopy { record: record(), is_listening: true });
+    setup.start()
 }
 
 fn old_member() -> TestNode {
@@ -88,6 +94,29 @@ fn a_restored_copy_admits_only_empty_peers_and_is_not_founded_while_an_old_membe
     copy.tick(2_100);
     copy.ask(found(&[(2, 8)])).unwrap();
     assert!(copy.membership.accepts_messages_from(NodeId(3)));
+}
+
+#[test]
+fn a_listening_copy_serves_after_three_seconds_unless_a_member_of_another_cluster_has_dialled_it() {
+    let [mut alone, mut dialled] = [listening_copy(), listening_copy()];
+    for copy in [&mut alone, &mut dialled] {
+        copy.accept(&NodeSetup::empty(3).start());
+        copy.tick(299);
+        assert_eq!(copy.state(), BootstrapState::Restored);
+    }
+
+    alone.tick(1);
+    assert_eq!((alone.state(), alone.admission().cluster_id()), (BootstrapState::HasLog, Some(CLUSTER_B)));
+    assert!(alone.membership.accepts_messages_from(NodeId(3)));
+
+    dialled.accept(&old_member());
+    dialled.tick(1);
+    assert!(dialled.membership.describe_restored_copy().unwrap().contains("If this is a trial, stop it"));
+
+    // That cluster may only have stopped for a while.
+    dialled.tick(3_000);
+    assert_eq!(dialled.state(), BootstrapState::Restored);
+    dialled.ask(found(&[(2, 8)])).unwrap();
 }
 
 #[test]
