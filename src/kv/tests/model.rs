@@ -132,7 +132,12 @@ fn run_seed(seed: u64, steps: u64) {
         let at = clock.saturating_sub(rng.below(60)); // leaders' clocks may be behind
         let proposal = Proposal { at: LogTime(at), request: random_request(&mut rng, &model) };
         let mut encoded = Vec::new();
-        proposal.encode_into(&mut encoded, &limits).unwrap();
+        if let Err(error) = proposal.encode_into(&mut encoded, &limits) {
+            // A server refuses a transaction that fits no entry.
+            let Request::Transact { transact, .. } = &proposal.request else { panic!("{error}") };
+            assert!(transact.transaction.check(&limits).is_err(), "step {step}: {error}");
+            continue;
+        }
         assert_eq!(Proposal::decode(&encoded, &limits).as_ref(), Ok(&proposal));
         let expected = model.apply(&limits, &proposal);
         let outcome = log.map.apply(log.next_position(), proposal.clone()).unwrap();
