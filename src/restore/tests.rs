@@ -346,6 +346,19 @@ fn a_restore_creates_a_one_member_cluster_and_leaves_its_sources_unchanged() {
     assert_eq!(second.0.map.scan(&all()).unwrap(), maps[&LAST].scan(&all()).unwrap());
 }
 
+#[test]
+fn a_restore_continues_far_beyond_its_sources_also_if_the_clock_is_wrong() {
+    let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
+    let old = temp.path().join("old");
+    member(&old, 1, &mut SplitMix64(1), LAST, &maps);
+    let mut found = look(&[old]).unwrap();
+    found.0.read_at_ms = Some(0);
+
+    let config = NodeConfig::new(1, temp.path().join("new"), "127.0.0.1:7001".parse().unwrap());
+    let restored = found.restore(&config.into(), AcceptLostWrites).unwrap();
+    assert_eq!(restored.index, LAST + RESTORE_INDEX_GAP);
+}
+
 pub(super) fn all() -> crate::kv::Scan {
     crate::kv::Scan { keys: crate::kv::Keys::Prefix(bytes::Bytes::new()), after: None, limit: 1_000 }
 }

@@ -37,7 +37,7 @@ fn two_members(home: &Path) -> [NodeConfig; 2] {
 
 /// Asserts that the node's report, its readiness and a client's errors all name the missing step.
 async fn assert_awaits_init(member: &Member) {
-    let advice = "was restored, and serves nothing yet";
+    let advice = "start all new members, and run `admin::init` once";
     let monitor = member.node.monitor();
     let report = monitor.report().await.unwrap();
     assert_eq!(report.cluster_info.unwrap().state, BootstrapState::Restored);

@@ -118,9 +118,11 @@ fn a_crash_at_any_disk_call_leaves_the_old_directory_or_one_that_the_next_open_f
         let states = disk.take_recorded_states();
         assert!(states.len() > 12, "only {} calls", states.len());
         for (call, state) in states {
-            let cuts = [PowerCutEffect::LoseAll, PowerCutEffect::Some(call), PowerCutEffect::Torn(call)];
+            // Only some seeds keep a rename, and lose an earlier one.
+            let mixed = (0..16).map(|seed| PowerCutEffect::Some(call * 16 + seed));
+            let cuts = mixed.chain([PowerCutEffect::LoseAll, PowerCutEffect::Torn(call)]);
             let after_cuts = cuts.map(|cut| state.fork_after_power_cut(cut));
-            for left in after_cuts.into_iter().chain([state.fork_after_process_kill()]) {
+            for left in after_cuts.chain([state.fork_after_process_kill()]) {
                 if has_old_format(&left) {
                     assert_eq!(unmigrated(&left), before, "call {call}");
                 }
