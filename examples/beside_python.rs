@@ -23,8 +23,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // A counter is a decimal number, which is also JSON. So this is Python's `m.incr("hits")`.
         println!("{}", map.add("hits", 1)?);
 
-        // This is Python's `m.lock("total")`. Python puts the byte 0xFF before the name of a lock.
-        let lock = lease.lock(b"\xfftotal")?;
+        // This is Python's `m.lock("total")`.
+        let lock = lease.lock("total")?;
         let total: u64 = match map.get("total")? {
             Some(found) => String::from_utf8_lossy(&found.value).parse()?,
             None => 0,

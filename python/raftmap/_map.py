@@ -182,8 +182,7 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
         `ttl` is between a second and a day. Unlike a file lock, the lock outlives `SIGTERM`, `os._exit` or a
         kill by `ttl`, unless no other process had the map open. Closing the map releases the lock.
 
-        The lock is not in the mapping, and its full name begins with the byte 0xFF. To name the
-        lock `report` in `raftmap lock` or in a certificate's prefixes, write `$'\\xffreport'` in bash.
+        The lock is not in the mapping. It is the one that Rust and `raftmap lock` know by the same name.
 
         `help(raftmap.Locking)` describes timeouts during an outage, and Ctrl-C.
         """

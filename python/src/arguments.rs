@@ -11,8 +11,8 @@ use pyo3::types::{PyBytes, PyString};
 
 use crate::exit::call_python;
 
-/// The first byte of the keys of locks. UTF-8 never contains this byte, so the mapping ends before those keys.
-pub(crate) const LOCK_KEY_BYTE: u8 = 0xFF;
+/// The first byte of raftmap's own keys. UTF-8 never contains this byte, so the mapping ends before those keys.
+pub(crate) const RESERVED_KEY_BYTE: u8 = 0xFF;
 
 /// A key, or the prefix of some keys.
 #[derive(Clone, Default)]
@@ -30,8 +30,8 @@ impl<'py> FromPyObject<'_, 'py> for Key {
         }
 
         let bytes: Vec<u8> = text.call_method1("encode", ("utf-8", "surrogateescape"))?.extract()?;
-        if bytes.first() == Some(&LOCK_KEY_BYTE) {
-            return Err(PyValueError::new_err("keys that begin with '\\udcff' are reserved for locks"));
+        if bytes.first() == Some(&RESERVED_KEY_BYTE) {
+            return Err(PyValueError::new_err("keys that begin with '\\udcff' are reserved for raftmap"));
         }
         Ok(Self(bytes))
     }

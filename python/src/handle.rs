@@ -19,7 +19,7 @@ use raftmap_process::fork::ForkGuarded;
 use raftmap_process::held::HeldTasks;
 use tokio::sync::{RwLock, Semaphore};
 
-use crate::arguments::{Key, LOCK_KEY_BYTE, Seconds, Ttl, Value};
+use crate::arguments::{Key, RESERVED_KEY_BYTE, Seconds, Ttl, Value};
 use crate::call::{Call, Length, block_on, poll_first};
 use crate::failure::Failure;
 use crate::listing::Listing;
@@ -121,7 +121,7 @@ impl Handle {
         pairs.into_iter().map(|pair| (self.shown(&pair.key), pair.value)).collect()
     }
 
-    /// Returns the range of the keys that begin with `prefix`, without the keys of locks.
+    /// Returns the range of the keys that begin with `prefix`, without the reserved ones.
     pub(crate) fn range(&self, prefix: Key) -> Keys {
         self.range_between(prefix, None, None)
     }
@@ -130,10 +130,10 @@ impl Handle {
     fn range_between(&self, prefix: Key, start: Option<Key>, end: Option<Key>) -> Keys {
         let first = self.stored(prefix);
 
-        // The range ends at the next possible prefix. No key of the mapping begins with the byte of the locks.
+        // The range ends at the next possible prefix. No key of the mapping begins with the reserved byte.
         let next_prefix = match first.iter().rposition(|byte| *byte != u8::MAX) {
             Some(last) => [&first[..last], &[first[last] + 1]].concat(),
-            None => vec![LOCK_KEY_BYTE],
+            None => vec![RESERVED_KEY_BYTE],
         };
         let start = start.map(|start| self.stored(start)).into_iter().fold(first, Ord::max);
         let end = end.map(|end| self.stored(end)).into_iter().fold(next_prefix, Ord::min);
@@ -395,9 +395,7 @@ impl Handle {
 
     /// The call returns the lock, or `None` if another has held it for all of `timeout`.
     fn lock(&self, name: Key, ttl: Ttl, timeout: Option<Seconds>) -> Call {
-        // Where keys can be hidden, so are the library's locks.
-        let head: &[u8] = if self.is_hidden { &[] } else { &[LOCK_KEY_BYTE] };
-        let name = [head, &self.stored(name)].concat();
+        let name = self.stored(name);
         let timeout = timeout.map_or(Duration::MAX, |timeout| timeout.0);
         self.call(Length::Long, |handle| Lock::acquire(handle.shared, name, ttl.0, timeout))
     }
@@ -460,13 +458,13 @@ async fn add_if_present(clerk: &Clerk, key: &[u8], by: i64) -> Result<Option<i64
     }
 }
 
-/// Counts the mapping's keys without visiting them, as all keys less those of locks. Returns `None` if a write came between
+/// Counts the mapping's keys without visiting them, as all keys less the reserved ones. Returns `None` if a write came between
 /// the two counts.
 async fn count_by_subtraction(clerk: &Clerk) -> Result<Option<u64>, Error> {
     let index = clerk.read_index().await?;
     let all = clerk.len().await?;
-    let of_locks = clerk.count(Keys::prefix([LOCK_KEY_BYTE])).await?;
-    Ok((clerk.read_index().await? == index).then(|| all.saturating_sub(of_locks)))
+    let reserved = clerk.count(Keys::prefix([RESERVED_KEY_BYTE])).await?;
+    Ok((clerk.read_index().await? == index).then(|| all.saturating_sub(reserved)))
 }
 
 /// Fails if the map would refuse one of `rows` for its length.

@@ -1,7 +1,4 @@
 //! Locks, and the leases that renew them.
-//!
-//! A lock's name in the map is the byte [`LOCK_KEY_BYTE`](crate::arguments::LOCK_KEY_BYTE), then the handle's prefix,
-//! and then the name that Python gave. The locks of a hidden handle lack that byte.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -95,3 +95,10 @@ def test_no_message_names_a_function_of_rust():
     for message in map(with_python_names, messages):
         for name in re.findall(r"`([\w:]+)(?:\(\))?`", message):
             assert "::" not in name and name not in functions - of_python, message.strip()
+
+
+def test_the_command_and_python_know_a_lock_by_the_same_name(command):
+    with raftmap.open("map") as m:
+        with m.within("jobs/").lock("report"):
+            command("lock --try --dir map jobs/report -- true", code=1)
+        command("lock --try --dir map jobs/report -- true")

@@ -37,7 +37,7 @@ def on_map(directory, verb, *arguments, **options):
 
 def holders_and_waiters(directory):
     """Returns the number of keys of the lock "total", which are internal keys."""
-    return len(on_map(directory, "scan", b"\xff\xffraftmap\xc1l\xfftotal/").splitlines())
+    return len(on_map(directory, "scan", b"\xff\xffraftmap\xc1ltotal/").splitlines())
 
 
 @pytest.mark.parametrize("is_guest", [True, False], ids=["as a guest", "alone"])
@@ -96,11 +96,11 @@ def test_the_commands_lock_and_pythons_exclude_each_other(programs, tmp_path):
     directory = tmp_path / "map"
     with raftmap.open(directory) as m:
         with m.lock("total", ttl=LONG_TTL):
-            on_map(directory, "lock", "--try", b"\xfftotal", "--", "true", codes=[1])
+            on_map(directory, "lock", "--try", "total", "--", "true", codes=[1])
 
         options = "--dir", directory, "--timeout", f"{PATIENCE}s", "--ttl", f"{LONG_TTL}s"
         holder = programs.start(
-            path_in("RAFTMAP"), "lock", *options, b"\xfftotal", "--", "sh", "-c", "echo; cat"
+            path_in("RAFTMAP"), "lock", *options, "total", "--", "sh", "-c", "echo; cat"
         )
         holder.wait_for_lines(1)
         with pytest.raises(raftmap.Timeout), m.lock("total", timeout=0.2):

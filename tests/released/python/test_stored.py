@@ -1,6 +1,7 @@
 """The maps that the releases wrote through their Python packages, as `write.py` does for the last one."""
 
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,10 @@ def unpack(release: str, folder: Path) -> Path:
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_released_map_has_its_values_and_ttls_and_no_lock(release: str, tmp_path: Path) -> None:
     stored = unpack(release, tmp_path)
-    with raftmap.open(stored) as m, m.lock("nightly", timeout=0):
+    # These releases put a byte before the name of a lock.
+    take_lock = [sys.executable, "-m", "raftmap", "lock", "--try", "--dir", stored, b"\xffnightly", "--", "true"]
+    with raftmap.open(stored) as m:
+        subprocess.run(take_lock, check=True)
         for prefix, (values, pairs) in WRITTEN.items():
             with raftmap.open(stored, values=values, read_only=True) as reader:
                 assert dict(reader.within(prefix)) == pairs
