@@ -1,5 +1,6 @@
 """Work queues. The library does the work, and this module encodes the values and ends the jobs of `with` blocks."""
 
+import warnings
 from collections.abc import Coroutine, Generator
 from contextlib import suppress
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -82,12 +83,19 @@ class BaseJob(Generic[V]):
     def __init__(self, scope: Scope[V], taken: _native.Job, value: V) -> None:
         self._scope = scope
         self._taken = taken
+        # Whether the program has called `done` or `retry`, and so knows how that has ended.
+        self._was_ended = False
         # What the end of a block need not raise, because a transaction has raised it.
         self._reported: tuple[type[Error], ...] = ()
         self.value = value
         """The value that was pushed."""
         self.attempts = taken.attempts
         """How often the job was taken, this time included."""
+
+    def __del__(self) -> None:
+        if self.held:
+            text = "a job was dropped unfinished, and will run again: call `done()`, or take it in a `with` block"
+            warnings.warn(text, RuntimeWarning, stacklevel=2, source=self)
 
     def __repr__(self) -> str:
         return f"<raftmap.{type(self).__name__} {self.value!r}, attempt {self.attempts}>"
@@ -97,13 +105,19 @@ class BaseJob(Generic[V]):
         """Whether this worker still seems to hold the job. Only `done` is sure of that."""
         return self._taken.is_held()
 
-    def _writer(self) -> _native.Job:
+    def _ending(self) -> _native.Job:
         self._scope._writer()
+        self._was_ended = True
+        self._taken.check_open()
         return self._taken
+
+    def _is_left_to_block(self) -> bool:
+        """Returns whether a block that has raised nothing must mark the job as done."""
+        return not (self._was_ended or self._taken.is_committed())
 
 
 class Job(BaseJob[V]):
-    """A job that this worker holds, for as long as its process lives.
+    """A job that this process holds, until it ends the job, drops it or closes the map. A forked child cannot use it.
 
     A `with` block marks the job as done, or retries it if the block raises, unless the block has done either
     itself. To store the job's result exactly once, call `t.done(job)` in the transaction that stores it.
@@ -111,18 +125,19 @@ class Job(BaseJob[V]):
 
     def done(self) -> None:
         """Removes the job from its queue. Raises `JobLost` if it is no longer this worker's."""
-        block(self._writer().done())
+        block(self._ending().done())
 
     def retry(self, delay: Seconds = 0) -> None:
         """Gives the job back, to be taken after `delay`. After its last attempt, sets it aside instead."""
-        block(self._writer().retry(delay))
+        block(self._ending().retry(delay))
 
     def __enter__(self) -> "Job[V]":
+        self._taken.check_open()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
-            if kind is None and self._taken.is_open():
+            if kind is None and self._is_left_to_block():
                 with suppress(*self._reported):
                     self.done()
             elif kind and issubclass(kind, Exception) and self.held:
@@ -137,17 +152,18 @@ class AsyncJob(BaseJob[V]):
     """A `Job` for asyncio and `async with`."""
 
     async def done(self) -> None:
-        await finish(self._writer().done())
+        await finish(self._ending().done())
 
     async def retry(self, delay: Seconds = 0) -> None:
-        await finish(self._writer().retry(delay))
+        await finish(self._ending().retry(delay))
 
     async def __aenter__(self) -> "AsyncJob[V]":
+        self._taken.check_open()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
-            if kind is None and self._taken.is_open():
+            if kind is None and self._is_left_to_block():
                 with suppress(*self._reported):
                     await self.done()
             elif kind and issubclass(kind, Exception) and self.held:

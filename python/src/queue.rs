@@ -122,9 +122,19 @@ impl Job {
         self.held.with(|job| job.as_ref().is_some_and(queue::Job::is_held)) == Some(true)
     }
 
-    /// Returns whether no call and no transaction has ended the job.
-    fn is_open(&self) -> bool {
-        self.held.with(|job| job.as_ref().is_some_and(|job| !job.is_committed())) == Some(true)
+    /// Fails unless this process can still end the job.
+    fn check_open(&self, py: Python<'_>) -> PyResult<()> {
+        let error = match self.held.with(|job| job.as_ref().is_some_and(|job| !job.is_committed())) {
+            Some(true) => return Ok(()),
+            Some(false) => Error::JobLost,
+            None => Error::Forked,
+        };
+        Err(Failure::from(error).into_exception(py))
+    }
+
+    /// Returns whether a transaction has marked the job as done.
+    fn is_committed(&self) -> bool {
+        self.held.with(|job| job.as_ref().is_some_and(queue::Job::is_committed)) == Some(true)
     }
 
     fn done(&self) -> Call {

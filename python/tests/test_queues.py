@@ -4,6 +4,7 @@ import asyncio
 import os
 import pickle
 import signal
+import warnings
 from contextlib import suppress
 
 import pytest
@@ -139,7 +140,42 @@ def test_closing_a_handle_ends_its_take_and_gives_back_its_jobs(m, open_handle, 
     handle.close()
     with pytest.raises(raftmap.Error):
         taking()
-    assert not job.held and m.queue(name).take(PATIENCE).attempts == 2
+    with m.queue(name).take(PATIENCE) as again:
+        assert not job.held and again.attempts == 2
+
+
+async def test_a_block_whose_map_is_closed_raises_because_its_job_runs_again(m, open_handle, name):
+    m.queue(name).push(1)
+    with pytest.raises(raftmap.Error, match="closed"), (handle := open_handle()).queue(name).take():
+        handle.close()
+    with pytest.raises(raftmap.Error, match="closed"):
+        async with (handle := open_handle()).aio.queue(name).take(PATIENCE):
+            handle.close()
+    with m.queue(name).take(PATIENCE) as job:
+        assert job.value == 1
+
+
+def test_a_job_that_has_ended_begins_no_block(m, name):
+    m.queue(name).push(1)
+    job = m.queue(name).take()
+    job.done()
+    with pytest.raises(raftmap.JobLost), job:
+        pytest.fail("the job runs twice")
+
+
+def test_a_job_that_is_dropped_unfinished_warns_and_comes_back(m, name):
+    queue = m.queue(name, ttl=LONG)
+    queue.push(1)
+    with pytest.warns(RuntimeWarning, match="dropped unfinished"):
+        assert queue.take().value == 1
+
+    with warnings.catch_warnings(record=True) as warned:
+        warnings.simplefilter("always")
+        queue.take(PATIENCE).retry()
+        job = queue.take(PATIENCE)
+        m.transact(lambda t, job=job: t.done(job))
+        del job
+    assert not warned
 
 
 def test_ctrl_c_that_is_noticed_after_the_commit_of_a_pop_puts_the_pair_back(m, monkeypatch):
@@ -203,6 +239,8 @@ def test_the_job_of_a_killed_worker_comes_back_and_its_forked_child_holds_none(t
         with queue.take() as job:
             if os.fork() == 0:
                 assert not job.held
+                with raises(raftmap.Error, "forked"), job:
+                    say("the child runs the job too")
                 queue.push("child")
                 return os._exit(0)
             join_child()

@@ -99,9 +99,7 @@ def test_the_commands_lock_and_pythons_exclude_each_other(programs, tmp_path):
             on_map(directory, "lock", "--try", "total", "--", "true", codes=[1])
 
         options = "--dir", directory, "--timeout", f"{PATIENCE}s", "--ttl", f"{LONG_TTL}s"
-        holder = programs.start(
-            path_in("RAFTMAP"), "lock", *options, "total", "--", "sh", "-c", "echo; cat"
-        )
+        holder = programs.start(path_in("RAFTMAP"), "lock", *options, "total", "--", "sh", "-c", "echo; cat")
         holder.wait_for_lines(1)
         with pytest.raises(raftmap.Timeout), m.lock("total", timeout=0.2):
             pass

@@ -24,7 +24,18 @@ def unpack(release: str, folder: Path) -> Path:
 def test_a_released_map_has_its_values_and_ttls_and_no_lock(release: str, tmp_path: Path) -> None:
     stored = unpack(release, tmp_path)
     # These releases put a byte before the name of a lock.
-    take_lock = [sys.executable, "-m", "raftmap", "lock", "--try", "--dir", stored, b"\xffnightly", "--", "true"]
+    take_lock = [
+        sys.executable,
+        "-m",
+        "raftmap",
+        "lock",
+        "--try",
+        "--dir",
+        stored,
+        b"\xffnightly",
+        "--",
+        "true",
+    ]
     with raftmap.open(stored) as m:
         subprocess.run(take_lock, check=True)
         for prefix, (values, pairs) in WRITTEN.items():
