@@ -83,8 +83,6 @@ class BaseJob(Generic[V]):
     def __init__(self, scope: Scope[V], taken: _native.Job, value: V) -> None:
         self._scope = scope
         self._taken = taken
-        # Whether the program has called `done` or `retry`, and so knows how that has ended.
-        self._was_ended = False
         # What the end of a block need not raise, because a transaction has raised it.
         self._reported: tuple[type[Error], ...] = ()
         self.value = value
@@ -95,7 +93,7 @@ class BaseJob(Generic[V]):
     def __del__(self) -> None:
         if self.held:
             text = "a job was dropped unfinished, and will run again: call `done()`, or take it in a `with` block"
-            warnings.warn(text, RuntimeWarning, stacklevel=2, source=self)
+            warnings.warn(text, RuntimeWarning, stacklevel=2)
 
     def __repr__(self) -> str:
         return f"<raftmap.{type(self).__name__} {self.value!r}, attempt {self.attempts}>"
@@ -105,15 +103,9 @@ class BaseJob(Generic[V]):
         """Whether this worker still seems to hold the job. Only `done` is sure of that."""
         return self._taken.is_held()
 
-    def _ending(self) -> _native.Job:
+    def _writer(self) -> _native.Job:
         self._scope._writer()
-        self._was_ended = True
-        self._taken.check_open()
         return self._taken
-
-    def _is_left_to_block(self) -> bool:
-        """Returns whether a block that has raised nothing must mark the job as done."""
-        return not (self._was_ended or self._taken.is_committed())
 
 
 class Job(BaseJob[V]):
@@ -125,11 +117,11 @@ class Job(BaseJob[V]):
 
     def done(self) -> None:
         """Removes the job from its queue. Raises `JobLost` if it is no longer this worker's."""
-        block(self._ending().done())
+        block(self._writer().done())
 
     def retry(self, delay: Seconds = 0) -> None:
         """Gives the job back, to be taken after `delay`. After its last attempt, sets it aside instead."""
-        block(self._ending().retry(delay))
+        block(self._writer().retry(delay))
 
     def __enter__(self) -> "Job[V]":
         self._taken.check_open()
@@ -137,7 +129,7 @@ class Job(BaseJob[V]):
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
-            if kind is None and self._is_left_to_block():
+            if kind is None and not self._taken.was_ended():
                 with suppress(*self._reported):
                     self.done()
             elif kind and issubclass(kind, Exception) and self.held:
@@ -152,10 +144,10 @@ class AsyncJob(BaseJob[V]):
     """A `Job` for asyncio and `async with`."""
 
     async def done(self) -> None:
-        await finish(self._ending().done())
+        await finish(self._writer().done())
 
     async def retry(self, delay: Seconds = 0) -> None:
-        await finish(self._ending().retry(delay))
+        await finish(self._writer().retry(delay))
 
     async def __aenter__(self) -> "AsyncJob[V]":
         self._taken.check_open()
@@ -163,7 +155,7 @@ class AsyncJob(BaseJob[V]):
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
-            if kind is None and self._is_left_to_block():
+            if kind is None and not self._taken.was_ended():
                 with suppress(*self._reported):
                     await self.done()
             elif kind and issubclass(kind, Exception) and self.held:

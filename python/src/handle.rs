@@ -1,7 +1,7 @@
 //! The calls of the mapping.
 //!
-//! A [`Handle`] puts its prefix before each key itself, instead of using `Clerk::within`. The keys of locks lie outside
-//! every prefix, and a transaction must be able to name them together with the handle's own keys.
+//! A [`Handle`] puts its prefix before each key itself, instead of using `Clerk::within`. A transaction must be able to
+//! name the locks and jobs of any handle together with the handle's own keys.
 
 use std::borrow::Cow;
 use std::path::PathBuf;

@@ -1,5 +1,6 @@
 //! Work queues, and the jobs that Python holds.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -64,6 +65,7 @@ impl Queue {
                 value: job.value().clone(),
                 attempts: job.attempts(),
                 held: handle.shared.jobs.add(job),
+                was_ended: AtomicBool::new(false),
                 handle: handle.clone(),
             }))
         })
@@ -92,6 +94,8 @@ impl Queue {
 pub(crate) struct Job {
     /// The job, until a call has begun to end it.
     held: Arc<Slot<queue::Job>>,
+    /// Whether the program has made such a call, and so knows its outcome. A close ends the job behind its back.
+    was_ended: AtomicBool,
     #[pyo3(get)]
     value: Bytes,
     #[pyo3(get)]
@@ -111,6 +115,7 @@ impl Job {
         &self,
         end: impl FnOnce(queue::Job) -> F + Send + 'static,
     ) -> Call {
+        self.was_ended.store(true, Ordering::Relaxed);
         let held = self.held.clone();
         self.handle.call(Length::Short, async move |_| Ok(end(held.take().ok_or(Error::JobLost)?).await?))
     }
@@ -132,9 +137,10 @@ impl Job {
         Err(Failure::from(error).into_exception(py))
     }
 
-    /// Returns whether a transaction has marked the job as done.
-    fn is_committed(&self) -> bool {
-        self.held.with(|job| job.as_ref().is_some_and(queue::Job::is_committed)) == Some(true)
+    /// Returns whether the program has ended the job, by a call or in a transaction.
+    fn was_ended(&self) -> bool {
+        let is_committed = self.held.with(|job| job.as_ref().is_some_and(queue::Job::is_committed));
+        self.was_ended.load(Ordering::Relaxed) || is_committed == Some(true)
     }
 
     fn done(&self) -> Call {

@@ -97,7 +97,7 @@ def test_an_empty_or_too_long_key_is_refused(m, either, key, message):
     assert not m
 
 
-def test_no_key_reaches_those_of_locks(m, either):
+def test_no_key_reaches_the_reserved_ones(m, either):
     for use in WRITES_OF_A_KEY + OTHER_USES_OF_A_KEY:
         with pytest.raises(ValueError, match="reserved for raftmap"):
             use(either, "\udcffjob")

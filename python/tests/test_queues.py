@@ -72,6 +72,9 @@ def test_a_block_that_ends_its_job_itself_is_not_overruled(m, name):
     with pytest.raises(LookupError), queue.take(timeout=0) as job:
         job.done()
         raise LookupError
+    queue.push(2)
+    with queue.take() as job, pytest.raises(ValueError):
+        job.retry(-1)
     assert queue.counts() == (0, 0, 0)
 
 

@@ -24,7 +24,7 @@ def unpack(release: str, folder: Path) -> Path:
 def test_a_released_map_has_its_values_and_ttls_and_no_lock(release: str, tmp_path: Path) -> None:
     stored = unpack(release, tmp_path)
     # These releases put a byte before the name of a lock.
-    take_lock = [
+    take_lock: list[str | bytes | Path] = [
         sys.executable,
         "-m",
         "raftmap",
