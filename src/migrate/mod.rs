@@ -3,7 +3,7 @@
 //! [`migrate`] runs when a data directory is opened, after storage has recovered its log. It leaves the log and the snapshot
 //! file alone: an entry never changes its meaning, so old ones are applied like new ones. It takes these steps:
 //!
-//! 1. Check that the files are intact, and that the disk has room. After a refusal, the earlier release still opens the directory.
+//! 1. Check the table to convert, and that the disk has room. After a refusal, the earlier release still opens the directory.
 //! 2. Give `NODE` the present format, with a note of the earlier one. No earlier release opens the directory from here on.
 //! 3. Convert `clock`, `peers` and `ttls`. Each replaces one file in one step, and skips a file that is converted.
 //! 4. Remove the note from `NODE`.

@@ -63,6 +63,8 @@ pub struct MemberHello {
     pub multi_voter_configuration: Option<Position>,
     /// What the sender knows of the receiver.
     pub receiver: ReceiverInfo,
+    /// Whether the sender knew a leader when it dialled or answered.
+    pub has_leader: bool,
 }
 
 tagged_fields!(MemberHello {
@@ -83,6 +85,7 @@ tagged_fields!(MemberHello {
     14 => multi_voter_configuration: Option<Position> = None,
     #[serde(with = "tagged")]
     15 => receiver: ReceiverInfo = ReceiverInfo::default(),
+    16 => has_leader: bool = false,
 });
 
 /// Identifies one run of a node, from its start to its stop.
@@ -167,6 +170,7 @@ impl MemberHello {
             parent_id: None,
             multi_voter_configuration: None,
             receiver: ReceiverInfo::default(),
+            has_leader: false,
         }
     }
 

@@ -118,6 +118,8 @@ pub struct Membership {
     bootstrapped_alone: bool,
     /// This node's [restored copy](restored), as long as it does not serve.
     restored: Option<WaitingCopy>,
+    /// Whether this process serves a restored copy only because no other cluster has dialled it in time.
+    has_listened: bool,
 
     // Joining an existing cluster.
     /// This node's progress in joining its cluster.

@@ -17,12 +17,13 @@
 //!
 //! `server::start::restored` decides at each start whether the node waits. A copy that needs no `init` still waits for three seconds,
 //! and *listens*. If a member of another cluster dials it meanwhile, it has taken a member's address, and waits for `init` after all.
+//! If its sources' cluster dials it only later, and has a leader, the copy is fenced.
 
 use raftmap_storage::types::{DiskId, Index, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::files::{STATE_FILE_BYTES_MAX, StateFileWrite, append_hash, strip_magic_and_hash};
-use super::{HandshakeRefusalCause, Membership};
+use super::{HandshakeRefusalCause, Membership, PeerHandshake};
 use crate::codec;
 use crate::raft::Raft;
 use crate::raft::membership::configuration::ClusterUuid;
@@ -98,7 +99,7 @@ impl Membership {
     pub(super) fn describe_restored_copy(&self) -> Option<String> {
         let advice = match (self.restored.as_ref()?.is_listening, self.member_of_other_cluster()) {
             (_, Some(id)) => format!(
-                "it has met node {id} of another cluster. If this is a trial, stop it, and restore the data as a private map. \
+                "it has met node {id} of another cluster. If this node is a trial, serve it on a free loopback port instead. \
                  Otherwise stop the old cluster, start all new members, and run `admin::init` once"
             ),
             (true, None) => "it first checks for 3 s that no cluster uses its address".into(),
@@ -137,7 +138,32 @@ impl Membership {
         copy.is_listening = false;
         match self.member_of_other_cluster() {
             Some(_) => self.log_restored_copy(),
-            None => self.release_restored_copy(raft, effects),
+            None => {
+                self.has_listened = true;
+                self.release_restored_copy(raft, effects);
+            }
+        }
+    }
+
+    /// Fences a copy that has listened in vain, if the refused handshake `contact` shows that it has taken a member's address.
+    pub(super) fn fence_if_original_works(
+        &mut self,
+        contact: &PeerHandshake,
+        effects: &mut impl MembershipEffects,
+    ) {
+        let original = self.admission.log.newest.restored_from_cluster_id();
+        let is_original = original.is_some() && contact.hello().cluster_id() == original;
+
+        // A member without a leader fences itself instead.
+        let is_working_caller = contact.dialled_address.is_none() && contact.hello().has_leader;
+        if self.has_listened && self.admission.is_only_voter() && is_original && is_working_caller {
+            let why = format!(
+                "node {} was restored from the cluster of node {}, which still works and has a member at this address; any \
+                 write that this node has accepted is missing there",
+                self.node_id(),
+                contact.id
+            );
+            self.fence(&why, effects);
         }
     }
 
@@ -199,7 +225,8 @@ impl Membership {
         // `init` may not reach that member.
         if let Some(id) = self.member_of_other_cluster() {
             return Err(format!(
-                "node {} has met node {id} of another cluster within the last 20 s: stop that node",
+                "node {} has met node {id} of another cluster within the last 20 s: a trial needs no init, but a free \
+                 loopback port; to replace that cluster, stop all its members",
                 own.id
             ));
         }

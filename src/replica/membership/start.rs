@@ -112,6 +112,7 @@ impl Membership {
             new_cluster: settings.new_cluster,
             bootstrapped_alone: false,
             restored: found.restored,
+            has_listened: false,
             join: JoinState::new(settings.wanted_role, joins),
             addresses: AddressProbeTracker::new(settings.listen),
             roster: Roster::new(settings.listed, joins),

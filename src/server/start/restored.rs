@@ -15,7 +15,8 @@
 //! keeps dialling a stopped member's address.
 //!
 //! A copy that has served is a map of its own, and may grow into a cluster. But it may also have been a test. So as long as it has one
-//! member, it listens at each new address, and waits for `init` where an address of one of several old members can lead.
+//! member, it listens at each start, and waits for `init` where an address of one of several old members can lead. A node that `init`
+//! has founded listens only at a new address.
 
 use raftmap_storage::types::Position;
 
@@ -54,7 +55,10 @@ pub(super) fn decide_start(
     let has_served = last.index > record.last_index;
     let takes_members_place = !record.was_alone && may_be_at_one_of(&record.copy.source_addresses, options);
     let is_out_of_reach = options.is_on_loopback() && !takes_members_place;
+    let advertised = Some(options.advertised_address());
+    let has_kept_address = newest.members.values().all(|member| member.address == advertised);
     let is_listening = match record.stage {
+        RestoreStage::Serve if has_served && has_kept_address => return RestoredStart::Run,
         RestoreStage::Serve => true,
         _ if has_served => !takes_members_place,
         RestoreStage::SetAside { .. } if found.quarantine.is_none() => return RestoredStart::SetAside,
@@ -62,13 +66,8 @@ pub(super) fn decide_start(
         RestoreStage::AwaitInit => !options.lists_other_nodes() && (record.was_alone || is_out_of_reach),
     };
 
+    // The copy may have writes, so it compares only with copies of itself.
     if has_served {
-        let advertised = Some(options.advertised_address());
-        if is_listening && newest.members.values().all(|member| member.address == advertised) {
-            return RestoredStart::Run;
-        }
-
-        // The copy may have writes, so it compares only with copies of itself.
         record.copy.source_cluster_id = Some(record.copy.cluster_id);
         record.copy.source_end = last;
         record.last_index = last.index;
@@ -140,19 +139,19 @@ mod tests {
         let cluster = ["a:7001", "b:7001", "c:7001"];
         check(&cluster, "10.0.0.1:7001", &["identity"], [AwaitsInit, AwaitsInit, AwaitsInit]);
         check(&cluster, "127.0.0.1:7001", &["identity"], [AwaitsInit, AwaitsInit, AwaitsInit]);
-        check(&cluster, "10.0.0.1:7999", &["identity"], [AwaitsInit, Listens, Runs]);
-        check(&cluster, "127.0.0.1:7999", &["identity", "join"], [AwaitsInit, Listens, Runs]);
-        check(&cluster, "127.0.0.1:7999", &["identity"], [Listens, Listens, Runs]);
-        check(&cluster, "127.0.0.1:7001", &[], [Listens, Listens, Runs]);
+        check(&cluster, "10.0.0.1:7999", &["identity"], [AwaitsInit, Listens, Listens]);
+        check(&cluster, "127.0.0.1:7999", &["identity", "join"], [AwaitsInit, Listens, Listens]);
+        check(&cluster, "127.0.0.1:7999", &["identity"], [Listens, Listens, Listens]);
+        check(&cluster, "127.0.0.1:7001", &[], [Listens, Listens, Listens]);
         check(&cluster, "10.0.0.1:7001", &["identity", "join", "founded"], [Listens, Listens, Runs]);
         let on_loopback = ["127.0.0.1:7001", "127.0.0.1:7002"];
         check(&on_loopback, "127.0.0.1:7002", &[], [AwaitsInit, AwaitsInit, AwaitsInit]);
 
-        check(&["a:7001"], "10.0.0.1:7001", &["identity"], [Listens, Listens, Runs]);
-        check(&["a:7001"], "10.0.0.1:7001", &["identity", "join"], [AwaitsInit, Listens, Runs]);
+        check(&["a:7001"], "10.0.0.1:7001", &["identity"], [Listens, Listens, Listens]);
+        check(&["a:7001"], "10.0.0.1:7001", &["identity", "join"], [AwaitsInit, Listens, Listens]);
 
         // An earlier release has not recorded the members.
-        check(&[], "10.0.0.1:7001", &["identity"], [AwaitsInit, Listens, Runs]);
-        check(&[], "127.0.0.1:7001", &["identity"], [Listens, Listens, Runs]);
+        check(&[], "10.0.0.1:7001", &["identity"], [AwaitsInit, Listens, Listens]);
+        check(&[], "127.0.0.1:7001", &["identity"], [Listens, Listens, Listens]);
     }
 }

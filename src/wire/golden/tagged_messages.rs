@@ -125,11 +125,12 @@ fn a_members_hello_and_its_report_of_tables_have_their_golden_bytes() {
             parent_id: Some(id()),
             multi_voter_configuration: Some(Position::new(9, 2)),
             receiver: receiver.clone(),
+            has_leader: true,
             ..MemberHello::new(ClusterId([0xab; 16]), NodeId(2), DISK, 4, process.clone())
         };
         let golden = format!(
-            "10 0000 0110ID 020102 0310DISK 040104 05050703613a31 060401fb2c01 070101 080101 0920HASH 0a020173 \
-             0b1201ID0{code} 0c1101ID 0d1101ID 0e03010902 {known}"
+            "11 0000 0110ID 020102 0310DISK 040104 05050703613a31 060401fb2c01 070101 080101 0920HASH 0a020173 \
+             0b1201ID0{code} 0c1101ID 0d1101ID 0e03010902 {known} 100101"
         );
         let fields = check(&hello, &golden);
         check_hello(hello.clone(), &hello.encode().unwrap(), MemberHello::decode, (b"", &fields));

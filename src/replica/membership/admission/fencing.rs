@@ -8,7 +8,7 @@
 //! - A sole voter: this node leads alone, but is in fact one member of a larger cluster.
 //!
 //! The list is short on purpose. Any other foreign peer is only refused, because otherwise a stray process could stop a
-//! working cluster.
+//! working cluster. A [restored copy](crate::replica::membership::restored) that serves without `init` has one more rule.
 //!
 //! # A successor
 //!

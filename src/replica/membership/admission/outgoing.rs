@@ -45,6 +45,7 @@ impl PeerAdmission {
                 address: member.and_then(|member| member.address.clone()),
                 connected: None,
             },
+            has_leader: log.has_leader(),
             ..self.local.hello.clone()
         }
     }

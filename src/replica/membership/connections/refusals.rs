@@ -17,7 +17,8 @@
 //! - An *empty* node has no log.
 //! - A *suspended* node takes no part in Raft. Recording the refusal is enough for that: the node is suspended for as
 //!   long as any peer's last refusal is `SecondProcess`.
-//! - A *fenced* node stops, keeps its files, and refuses to start again.
+//! - A *fenced* node stops, keeps its files, and refuses to start again. `OtherCluster` can also fence a
+//!   [restored copy](crate::replica::membership::restored) that serves without `init`.
 //!
 //! # The last refusal
 //!
@@ -50,9 +51,11 @@ impl Membership {
         self.record_refusal(contact, cause);
 
         match cause {
-            HandshakeRefusalCause::OtherCluster | HandshakeRefusalCause::SecondProcess => {
+            HandshakeRefusalCause::OtherCluster => {
                 self.log_peer_error(contact, message);
+                self.fence_if_original_works(contact, effects);
             }
+            HandshakeRefusalCause::SecondProcess => self.log_peer_error(contact, message),
             HandshakeRefusalCause::Uninvited => self.on_uninvited(contact, message),
             HandshakeRefusalCause::Incompatible | HandshakeRefusalCause::Suspended => {}
             HandshakeRefusalCause::Indistinguishable => self.fault = Some(StopReason::WrongCluster(message)),

@@ -111,12 +111,36 @@ fn a_listening_copy_serves_after_three_seconds_unless_a_member_of_another_cluste
 
     dialled.accept(&old_member());
     dialled.tick(1);
-    assert!(dialled.membership.describe_restored_copy().unwrap().contains("If this is a trial, stop it"));
+    assert!(dialled.membership.describe_restored_copy().unwrap().contains("If this node is a trial"));
 
     // That cluster may only have stopped for a while.
     dialled.tick(3_000);
     assert_eq!(dialled.state(), BootstrapState::Restored);
     dialled.ask(found(&[(2, 8)])).unwrap();
+}
+
+#[test]
+fn a_copy_that_has_listened_in_vain_is_fenced_only_by_a_working_member_of_its_original() {
+    let mut stranger =
+        NodeSetup::with_snapshot(1, configuration_with_disks(ClusterUuid::from_bytes([1; 16]), THREE_VOTERS))
+            .start();
+    let mut working = old_member();
+    stranger.follow_leader(3);
+    working.follow_leader(3);
+
+    let mut founded = restored_copy().start();
+    founded.ask(found(&[(2, 8)])).unwrap();
+    founded.accept(&working);
+    assert!(!founded.is_fenced());
+
+    let mut copy = listening_copy();
+    copy.tick(300);
+    copy.accept(&stranger);
+    copy.accept(&old_member());
+    copy.dial(&working);
+    assert!(!copy.is_fenced());
+    copy.accept(&working);
+    assert!(copy.is_fenced());
 }
 
 #[test]

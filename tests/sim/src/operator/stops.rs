@@ -111,7 +111,9 @@ impl World {
         ];
         let must = reasons.into_iter().find(|(holds, _)| *holds).map(|(_, whom)| (whom, self.now));
         let state = raft.soft_state();
+        let is_called_by_original = their_id.is_some() && node.volume.parent == their_id && !has_dialled;
         let may = !is_same && !is_child && process.fencing.has_bootstrapped_alone && is_alone
+            || is_called_by_original && is_alone && contact.hello().has_leader
             || may_succeed_silent_server && state.leader.is_none();
         let original = self
             .connected_node(other, node.id())
