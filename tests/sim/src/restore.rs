@@ -8,6 +8,7 @@ use raftmap::raft::membership::request::JoinerWantedRole;
 use raftmap::restore::{AcceptLostWrites, RestoreError, read_sources_on};
 use raftmap::server::io::snapshot::save;
 use raftmap::settings::MAX_RAFT_STATE_MIN;
+use raftmap::storage::OpenError;
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::file_name;
@@ -27,6 +28,10 @@ impl World {
             match read_sources_on(disk.clone(), &sources) {
                 // Damage may destroy the proof that a source is of the same history. The operator then leaves it out.
                 Err(RestoreError::Incomparable { older, .. }) => sources.retain(|source| *source != older),
+                // Or it has left no log at all.
+                Err(RestoreError::Directory { path, source: OpenError::Empty { .. } }) => {
+                    sources.retain(|source| *source != path)
+                }
                 found => break found.expect("one source is whole"),
             }
         };

@@ -352,7 +352,8 @@ impl World {
     /// Returns the machines of a restore on every machine, if `init` must be able to found a cluster on them.
     pub(super) fn machines_of_sound_joint_restore(&self) -> Option<Vec<usize>> {
         let restore = self.ledger.joint_restore.as_ref().filter(|restore| restore.must_serve)?;
-        Some(restore.machines.clone())
+        let is_damaged = restore.machines.iter().any(|at| self.nodes[*at].volume.is_damaged);
+        (!is_damaged).then(|| restore.machines.clone())
     }
 
     /// Replaces the machine's volume by an empty one, and restarts it with `--join`.
