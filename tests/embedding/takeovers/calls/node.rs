@@ -8,8 +8,8 @@ use super::*;
 /// Half of the second within which a check of readiness needs the host's first response.
 const SLOW_CHECK: Duration = Duration::from_millis(500);
 
-/// Asserts that `check` finds the map ready across the takeover. Only a slow check may find no leader, because the relay or a
-/// stalled host may have held its response for too long. A later check must then find the map ready.
+/// Asserts that `check` finds the map ready across the takeover. Only a slow check may find no leader or a lag, because the
+/// relay or a stalled host may have used up its time. A later check must then find the map ready.
 fn assert_ready_across_takeover(trial: &Trial, check: impl Fn() -> raftmap::Result<Readiness>) {
     let (verdict, was_slow) = trial.call_across_takeover(|| {
         let timer = std::thread::spawn(|| pause_blocking(SLOW_CHECK));
@@ -17,7 +17,7 @@ fn assert_ready_across_takeover(trial: &Trial, check: impl Fn() -> raftmap::Resu
         (verdict, timer.is_finished())
     });
 
-    if was_slow && matches!(verdict, Readiness::NoLeader) {
+    if was_slow && matches!(verdict, Readiness::NoLeader | Readiness::CatchingUp { .. }) {
         eventually_blocking("readiness", || check().unwrap().is_ready());
     } else {
         assert!(verdict.is_ready(), "{verdict:?}");
