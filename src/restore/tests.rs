@@ -348,7 +348,8 @@ fn a_restore_creates_a_one_member_cluster_and_leaves_its_sources_unchanged() {
 
 #[test]
 fn a_restore_continues_far_beyond_its_sources_also_if_the_clock_is_wrong() {
-    let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
+    let maps = maps();
+    let temp = tempfile::tempdir().unwrap();
     let old = temp.path().join("old");
     member(&old, 1, &mut SplitMix64(1), LAST, &maps);
     let mut found = look(&[old]).unwrap();

@@ -62,7 +62,7 @@ pub struct RestoreRecord {
 /// What a node does with a restored directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreStage {
-    /// The node needs no `init`: that has founded its cluster, or the directory is a private map whose sources had one member.
+    /// The node needs no `init`, because `init` has run, or because a private map was restored as a private map.
     Serve,
     /// The node waits for `init`, unless it is alone and takes nobody's place.
     AwaitInit,
