@@ -139,7 +139,6 @@ impl<F: Fs> Found<F> {
         let addresses = source_members.iter().filter_map(|member| member.address.clone());
         let source_addresses =
             Vec::from_iter(addresses.filter(|address| address.port() != 0).take(MEMBERS_MAX));
-        let was_private = was_alone && source_addresses.is_empty();
 
         // The configuration's origin holds the new cluster id, followed by the id of the sources' cluster.
         let member = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(target.address.clone()) };
@@ -152,9 +151,11 @@ impl<F: Fs> Found<F> {
         // Step 2. The copy of a private map may grow into a cluster like the original, without `init`.
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
         let copy = RestoredCopy { cluster_id, source_cluster_id, source_end, is_complete, source_addresses };
-        let stage =
-            if target.is_private && was_private { RestoreStage::Serve } else { RestoreStage::AwaitInit };
-        store_records(&files, RestoreRecord { copy, was_alone, last_index: index, stage }, dir)?;
+        let mut record = RestoreRecord { copy, was_alone, last_index: index, stage: RestoreStage::AwaitInit };
+        if target.is_private && record.was_private() {
+            record.stage = RestoreStage::Serve;
+        }
+        store_records(&files, record, dir)?;
 
         // The first open as a private map removes the leased keys, such as locks, whose holders never open this map.
         match &in_file {

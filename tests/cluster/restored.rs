@@ -197,6 +197,32 @@ async fn a_trial_at_a_stopped_members_address_takes_no_write_and_init_refuses_it
     assert!(!cluster[2].node.monitor().has_stopped() && !cluster[3].node.monitor().has_stopped());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trial_with_the_only_voters_id_does_not_serve_at_a_stopped_learners_address() {
+    let home = tempfile::tempdir().unwrap();
+    let (addresses, backup) = (free_addresses(2), home.path().join("map.backup"));
+    let config = |id, name, at| node_config(id, home.path().join(name), addresses[&at]);
+    let voter = Member::start(config(1, "voter", 1)).await;
+    voter.put("balance", "last night").await.unwrap();
+    voter.node.backup(&backup).await.unwrap();
+
+    let joining = NodeOptions::of(config(2, "learner", 2)).join([addresses[&1].into()]).without_vote();
+    let learner = Member::start(joining).await;
+    learner.wait_ready().await;
+    learner.node.shutdown().await.unwrap();
+
+    // On a busy machine the voter may dial too late, and then fences the trial.
+    restore_into(&backup, &config(1, "trial", 2));
+    let trial = Member::start(config(1, "trial", 2)).await;
+    let trial = trial.node.monitor();
+    eventually("the trial has noticed the voter", async || match trial.readiness().await {
+        Ok(Readiness::NotAMember { waits_for: Some(why), .. }) => why.contains("has met node 1"),
+        _ => trial.has_stopped(),
+    })
+    .await;
+    voter.put("balance", "today").await.unwrap();
+}
+
 /// The server may have grown into a cluster since its backup.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_private_copy_of_a_single_server_waits_for_init_if_it_is_started_as_a_member() {

@@ -210,10 +210,15 @@ async fn admit_peer(
     certified: &CertifiedPeer,
     presented: CertificateDer<'static>,
 ) {
-    let node = match check_may_dial_in(shared, certified) {
+    let node = match tls::require_node(certified, None) {
         Ok(node) => node,
-        Err(reason) => return refuse_connection(shared, &connection, &reason),
+        Err(refusal) => return refuse_connection(shared, &connection, &refusal.to_string()),
     };
+    if node == shared.node {
+        let hello = greet::read_hello_of_namesake(shared, &connection);
+        let _refused_anyway = tokio::time::timeout(shared.limits.handshake, hello).await;
+        return refuse_connection(shared, &connection, &format!("node {node} must not dial node {node}"));
+    }
 
     quic::widen_windows_for_peer(&connection);
     let greeting = greet::greet_as_acceptor(shared, node, connection.clone(), presented);
@@ -231,15 +236,6 @@ async fn admit_peer(
             }
         }
     }
-}
-
-/// Returns the id of the node that has dialled in, or the reason why it may not connect as a peer.
-fn check_may_dial_in(shared: &PeerTransportState, certified: &CertifiedPeer) -> Result<u64, String> {
-    let node = tls::require_node(certified, None).map_err(|refusal| refusal.to_string())?;
-    if node == shared.node {
-        return Err(format!("node {node} must not dial node {}", shared.node));
-    }
-    Ok(node)
 }
 
 /// Counts a failed hello exchange. Refused hellos were already counted when they were checked.

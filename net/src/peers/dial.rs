@@ -36,7 +36,7 @@
 //!
 //! A hello also tells the handler about the other node's cluster. So in two cases the nodes exchange hellos although
 //! the connection is closed right afterwards: when discovery finds a node that is connected already, and when another
-//! node answers at a peer's address.
+//! node answers at a peer's address. If that node has the dialler's own id, only the dialler sends its hello.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -438,8 +438,14 @@ async fn identify_node(
     // refusing a trusted node, let the handler see its hello, because the node may belong to a cluster that was
     // restored from a backup. The refusal does not depend on that exchange.
     if let Err(refusal) = tls::require_node(&certified, peer) {
-        if node != shared.node && shared.trust.check(connection).is_ok() {
-            let exchange = greet::exchange_hellos(shared, node, address, connection);
+        if let (Some(expected), Ok(())) = (peer, shared.trust.check(connection)) {
+            let exchange = async {
+                if node == shared.node {
+                    greet::send_hello_to_namesake(shared, expected, connection).await
+                } else {
+                    greet::exchange_hellos(shared, node, address, connection).await.map(drop)
+                }
+            };
             let _no_link = tokio::time::timeout(shared.limits.handshake, exchange).await;
         }
         return Err(refuse_node(shared, connection, refusal));

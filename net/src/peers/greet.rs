@@ -197,6 +197,31 @@ pub(super) async fn greet_as_acceptor(
     })
 }
 
+/// Sends this node's hello to a process with the same id, which has answered at the address of `expected`. Returns once
+/// that process has closed the connection.
+pub(super) async fn send_hello_to_namesake(
+    shared: &PeerTransportState,
+    expected: u64,
+    connection: &Connection,
+) -> Result<(), PeerHelloError> {
+    let (mut send, _unanswered) = connection.open_bi().await?;
+    write_frame(&mut send, HELLO, shared.handler.hello(expected, connection.remote_address())).await?;
+    connection.closed().await;
+    Ok(())
+}
+
+/// Passes the hello of a dialler with this node's id to the handler.
+pub(super) async fn read_hello_of_namesake(
+    shared: &PeerTransportState,
+    connection: &Connection,
+) -> Result<(), PeerHelloError> {
+    let (_unused, recv) = connection.accept_bi().await?;
+    let Frame { payload: hello, .. } =
+        FrameReader::new(recv, HELLO..=HELLO, PEER_HELLO_BYTES_MAX).next().await?;
+    shared.handler.dialled_with_own_id(&PeerProcess { addr: connection.remote_address(), hello });
+    Ok(())
+}
+
 /// Closes the connection if the handler finds that the `hello` of `peer` is of another protocol.
 fn check_protocol(
     shared: &PeerTransportState,

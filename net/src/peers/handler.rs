@@ -113,6 +113,11 @@ pub trait PeerHandler: Send + Sync + 'static {
         self.check_hello(peer, &process.hello)
     }
 
+    /// Reports the hello of a process that has dialled with this node's own id, and is refused. It may be this very
+    /// process. Must not block.
+    #[doc(hidden)]
+    fn dialled_with_own_id(&self, _process: &PeerProcess) {}
+
     /// Returns whether `newer`, which claims to be `peer`, is a different process from the connected `current_process`.
     /// If so, the connection of `newer` replaces the current connection. Must not block.
     ///

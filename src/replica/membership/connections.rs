@@ -66,6 +66,8 @@ pub enum PeerEvent {
     Refused(PeerHandshake, HandshakeRefusal),
     /// This node has dialled a peer that it would admit. A connection may follow.
     Dialled(PeerHandshake),
+    /// A process with this node's own id has dialled it, and is refused.
+    Namesake(PeerHandshake),
     /// The connection to this peer has ended.
     Disconnected(NodeId),
     /// A connected peer has sent a *note*, a message outside of Raft.
@@ -91,6 +93,7 @@ impl Membership {
                 // certificate. A node without a log may take over the peer's name, so that the next handshake succeeds.
                 self.adopt_cluster_name(&contact, raft, effects);
             }
+            PeerEvent::Namesake(contact) => self.on_dialled_by_namesake(&contact, effects),
             PeerEvent::Disconnected(id) => self.on_disconnected(id),
             PeerEvent::Note(id, note) => self.on_note(id, note, raft, evicted, effects),
         }

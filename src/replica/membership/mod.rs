@@ -90,6 +90,10 @@ pub use self::status::NotServing;
 use crate::replica::effects::MembershipEffects;
 use crate::replica::stop::StopReason;
 
+/// The ticks after which a refusal expires unless another handshake renews it (20 s). This exceeds the longest pause
+/// between two dials, which is 16 s.
+const HANDSHAKE_REFUSAL_TTL_TICKS: u64 = 2_000;
+
 /// The ticks between two attempts to write a state file on a full disk (1 s).
 const CLUSTER_FILE_RETRY_TICKS: u64 = 100;
 
@@ -120,6 +124,8 @@ pub struct Membership {
     restored: Option<WaitingCopy>,
     /// Whether this process serves a restored copy only because no other cluster has dialled it in time.
     has_listened: bool,
+    /// The tick at which a member of a cluster has last dialled this node with this node's own id.
+    namesake_dialled_at: Option<u64>,
 
     // Joining an existing cluster.
     /// This node's progress in joining its cluster.

@@ -23,7 +23,7 @@ use raftmap_storage::types::{DiskId, Index, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::files::{STATE_FILE_BYTES_MAX, StateFileWrite, append_hash, strip_magic_and_hash};
-use super::{HandshakeRefusalCause, Membership, PeerHandshake};
+use super::{HANDSHAKE_REFUSAL_TTL_TICKS, HandshakeRefusalCause, Membership, PeerHandshake};
 use crate::codec;
 use crate::raft::Raft;
 use crate::raft::membership::configuration::ClusterUuid;
@@ -74,6 +74,11 @@ pub enum RestoreStage {
 }
 
 impl RestoreRecord {
+    /// Returns whether the sources are those of a private map, which may have grown into a cluster since.
+    pub fn was_private(&self) -> bool {
+        self.was_alone && self.copy.source_addresses.is_empty()
+    }
+
     /// Encodes the file for the data directory whose id is `disk`.
     pub fn encode(&self, disk: DiskId) -> Vec<u8> {
         // A list of addresses is far below the size limit.
@@ -125,7 +130,24 @@ impl Membership {
     fn member_of_other_cluster(&self) -> Option<NodeId> {
         let causes = [HandshakeRefusalCause::OtherCluster, HandshakeRefusalCause::Uninvited];
         let mut peers = self.admission.peers.iter();
-        peers.find_map(|(id, peer)| causes.into_iter().any(|cause| peer.is_refused_for(cause)).then_some(id))
+        let namesake =
+            self.namesake_dialled_at.filter(|tick| self.now_tick < tick + HANDSHAKE_REFUSAL_TTL_TICKS);
+        peers
+            .find_map(|(id, peer)| causes.into_iter().any(|cause| peer.is_refused_for(cause)).then_some(id))
+            .or(namesake.map(|_| self.node_id()))
+    }
+
+    /// Notes a dial by a process with this node's id. A trial is usually node 1, and so is the only voter of many a cluster.
+    pub(super) fn on_dialled_by_namesake(
+        &mut self,
+        contact: &PeerHandshake,
+        effects: &mut impl MembershipEffects,
+    ) {
+        // A restored copy has no log by its hello, so it does not take itself for another cluster.
+        if contact.hello().has_log {
+            self.namesake_dialled_at = Some(self.now_tick);
+            self.fence_if_original_works(contact, effects);
+        }
     }
 
     /// Lets a copy serve that has listened long enough, unless it has met another cluster.

@@ -113,6 +113,7 @@ impl Membership {
             bootstrapped_alone: false,
             restored: found.restored,
             has_listened: false,
+            namesake_dialled_at: None,
             join: JoinState::new(settings.wanted_role, joins),
             addresses: AddressProbeTracker::new(settings.listen),
             roster: Roster::new(settings.listed, joins),

@@ -16,7 +16,7 @@
 //!
 //! A copy that has served is a map of its own, and may grow into a cluster. But it may also have been a test. So as long as it has one
 //! member, it listens at each start, and waits for `init` where an address of one of several old members can lead. A node that `init`
-//! has founded listens only at a new address.
+//! has founded listens only at a new address, unless its sources were a private map.
 
 use raftmap_storage::types::Position;
 
@@ -58,7 +58,9 @@ pub(super) fn decide_start(
     let advertised = Some(options.advertised_address());
     let has_kept_address = newest.members.values().all(|member| member.address == advertised);
     let is_listening = match record.stage {
-        RestoreStage::Serve if has_served && has_kept_address => return RestoredStart::Run,
+        RestoreStage::Serve if has_served && has_kept_address && !record.was_private() => {
+            return RestoredStart::Run;
+        }
         RestoreStage::Serve => true,
         _ if has_served => !takes_members_place,
         RestoreStage::SetAside { .. } if found.quarantine.is_none() => return RestoredStart::SetAside,
@@ -114,8 +116,10 @@ mod tests {
             is_complete: true,
             source_addresses: members.iter().map(|address| address.parse().unwrap()).collect(),
         };
-        let stage = if flags.contains(&"founded") { RestoreStage::Serve } else { RestoreStage::AwaitInit };
-        let record = RestoreRecord { copy, was_alone: members.len() == 1, last_index: Index(9), stage };
+        let needs_no_init = flags.contains(&"founded") || flags.contains(&"private");
+        let stage = if needs_no_init { RestoreStage::Serve } else { RestoreStage::AwaitInit };
+        let was_alone = members.len() == 1 || flags.contains(&"private");
+        let record = RestoreRecord { copy, was_alone, last_index: Index(9), stage };
 
         let identity = flags.contains(&"identity").then(|| "secret".into());
         let config = NodeConfig { identity, ..NodeConfig::new(1, "dir", listen.parse().unwrap()) };
@@ -149,6 +153,7 @@ mod tests {
 
         check(&["a:7001"], "10.0.0.1:7001", &["identity"], [Listens, Listens, Listens]);
         check(&["a:7001"], "10.0.0.1:7001", &["identity", "join"], [AwaitsInit, Listens, Listens]);
+        check(&[], "10.0.0.1:7001", &["identity", "private"], [Listens, Listens, Listens]);
 
         // An earlier release has not recorded the members.
         check(&[], "10.0.0.1:7001", &["identity"], [AwaitsInit, Listens, Listens]);

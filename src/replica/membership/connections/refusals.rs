@@ -37,7 +37,9 @@ use std::net::SocketAddr;
 
 use crate::replica::effects::MembershipEffects;
 use crate::replica::membership::peers::{Peer, RecordedRefusal};
-use crate::replica::membership::{HandshakeRefusal, HandshakeRefusalCause, Membership, PeerHandshake};
+use crate::replica::membership::{
+    HANDSHAKE_REFUSAL_TTL_TICKS, HandshakeRefusal, HandshakeRefusalCause, Membership, PeerHandshake,
+};
 use crate::replica::stop::StopReason;
 
 impl Membership {
@@ -87,10 +89,6 @@ impl Membership {
         }
     }
 }
-
-/// The ticks after which a refusal expires unless another handshake renews it (20 s). This exceeds the longest pause
-/// between two dials, which is 16 s.
-const HANDSHAKE_REFUSAL_TTL_TICKS: u64 = 2_000;
 
 /// A refusal that has just happened. It becomes the peer's [`RecordedRefusal`] unless it yields to what is known.
 struct NewRefusal {

@@ -144,6 +144,28 @@ fn a_copy_that_has_listened_in_vain_is_fenced_only_by_a_working_member_of_its_or
 }
 
 #[test]
+fn a_copy_notices_a_member_with_its_own_id_but_not_itself() {
+    let dial = |copy: &mut TestNode, by: Option<&TestNode>| {
+        let contact = copy.inbound_handshake(by.unwrap_or(copy).admission().hello_for(NodeId(3)));
+        copy.deliver_event(PeerEvent::Namesake(contact));
+    };
+    let mut namesake = NodeSetup::with_snapshot(2, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start();
+    namesake.follow_leader(3);
+
+    let [mut early, mut late] = [listening_copy(), listening_copy()];
+    dial(&mut early, Some(&namesake));
+    early.tick(300);
+    assert_eq!(early.state(), BootstrapState::Restored);
+
+    dial(&mut late, None);
+    late.tick(300);
+    dial(&mut late, None);
+    assert_eq!((late.state(), late.is_fenced()), (BootstrapState::HasLog, false));
+    dial(&mut late, Some(&namesake));
+    assert!(late.is_fenced());
+}
+
+#[test]
 fn a_restored_copy_accepts_one_request_that_names_its_disk_and_is_stored() {
     let mut copy = restored_copy().start();
     for wrong in [found(&[(2, 9)]), found(&[(2, 8), (7, 7)]), set_aside(9)] {

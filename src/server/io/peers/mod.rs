@@ -113,6 +113,13 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
         Ok(())
     }
 
+    fn dialled_with_own_id(&self, process: &PeerProcess) {
+        if let Ok(handshake) = self.decode_peer_handshake(self.admission().incarnation().id.0, process, None)
+        {
+            self.report_event(PeerEvent::Namesake(handshake));
+        }
+    }
+
     /// Decides between two connections that both claim to be `peer`. Returns `true` if `newer` is from another process
     /// and replaces `current`, and `false` if both are from one process. An error refuses `newer`.
     fn is_another(&self, peer: u64, current: &PeerProcess, newer: &PeerProcess) -> Result<bool, String> {
