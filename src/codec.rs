@@ -413,6 +413,13 @@ impl<'a> ZeroCopyDecoder<'a> {
         }
     }
 
+    /// Reads a value of a type without lists or text, in its canonical encoding.
+    pub(crate) fn read_small<T: Serialize + Deserialize<'a>>(&mut self) -> Option<T> {
+        let (value, length) = bincode::serde::borrow_decode_from_slice(self.0, config::standard()).ok()?;
+        self.0 = self.0.get(length..)?;
+        (encoded_length(&value) == length).then_some(value)
+    }
+
     /// Reads a byte string: its length as a varint, and then its bytes.
     #[inline]
     pub(crate) fn read_length_prefixed(&mut self) -> Option<&'a [u8]> {

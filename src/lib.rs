@@ -185,9 +185,12 @@ pub use crate::clerk::error::{Error, Result, chain};
 pub use crate::clerk::{Attempt, Clerk, ConnectOptions, Lease, Lock, Mirror, Snapshot, Watch};
 #[doc(hidden)]
 pub use crate::clerk::{Turn, allow_short_wait};
-pub use crate::kv::{Condition, Keys, Pair, Transacted, Transaction, Versioned};
 #[doc(hidden)]
-pub use crate::kv::{InternalSpace, Outline, is_internal};
+pub use crate::kv::{
+    Action, DEFAULT_PRIORITY, Ending, InternalSpace, JobImport, JobRecord, JobState, LockKeys, OldQueuePart,
+    Outline, QueueKeys, QueuePart, is_internal, ttl_as_millis,
+};
+pub use crate::kv::{Condition, Keys, Pair, Transacted, Transaction, Versioned};
 pub use crate::node::Node;
 pub use crate::node::local::{free_addresses, local_cluster};
 pub use crate::raft::membership::configuration::Address;

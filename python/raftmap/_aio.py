@@ -140,7 +140,7 @@ class AsyncMap(Scope[V]):
     def lock(self, name: str, *, ttl: Seconds = 10, timeout: Seconds | None = None) -> AsyncLocking:
         return AsyncLocking(self, name, ttl, timeout)
 
-    def queue(self, name: str, *, ttl: Seconds = 10, attempts: int = 5) -> AsyncQueue[V]:
+    def queue(self, name: str, *, ttl: Seconds = 10, attempts: int = 20) -> AsyncQueue[V]:
         return AsyncQueue(self, name, ttl, attempts)
 
     def watch(self, prefix: str = "") -> AsyncWatch[V]:

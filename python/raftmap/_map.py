@@ -188,7 +188,7 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
         """
         return Locking(self, name, ttl, timeout)
 
-    def queue(self, name: str, *, ttl: Seconds = 10, attempts: int = 5) -> Queue[V]:
+    def queue(self, name: str, *, ttl: Seconds = 10, attempts: int = 20) -> Queue[V]:
         """Returns the work queue `name`, whose jobs are values as this map's are. They are not in the mapping.
 
         A job comes back `ttl` after its worker is killed or paused. After `attempts` failures it is set aside.

@@ -1,8 +1,10 @@
 """Work queues. The library does the work, and this module encodes the values and ends the jobs of `with` blocks."""
 
+import traceback
 import warnings
 from collections.abc import Coroutine, Generator
 from contextlib import suppress
+from datetime import datetime, timezone
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from . import _native
@@ -12,6 +14,13 @@ from ._values import Seconds, V
 from ._wait import block, finish
 
 J = TypeVar("J", bound="BaseJob[Any]")
+
+
+def _reason(why: object) -> str:
+    """Returns the text that a job keeps of an exception or a message."""
+    if isinstance(why, BaseException):
+        why = "".join(traceback.format_exception_only(type(why), why)).strip()
+    return str(why).encode(errors="backslashreplace").decode()
 
 
 class Counts(NamedTuple):
@@ -71,24 +80,33 @@ class BaseQueue(Generic[V]):
         if taken is None:
             raise Empty(f"the queue {self._name!r} had no job that was due, within timeout={timeout}")
         try:
-            return kind(self._scope, taken, self._decode(taken.value))
-        except BaseException:
-            taken.abandon()
+            value = self._decode(taken.value)
+        except BadValue as error:
+            taken.pass_on(_reason(error.__cause__))
             raise
+        return kind(self, taken, value)
+
+    def _next_job(self, kind: type[J], taken: _native.Job | None) -> J | None:
+        # An exception would seem to concern the job that is done.
+        with suppress(BadValue, Empty):
+            return self._job_of(kind, taken, 0)
+        return None
 
 
 class BaseJob(Generic[V]):
     """What the blocking and the asyncio face of a job have in common."""
 
-    def __init__(self, scope: Scope[V], taken: _native.Job, value: V) -> None:
-        self._scope = scope
+    def __init__(self, queue: BaseQueue[V], taken: _native.Job, value: V) -> None:
+        self._queue = queue
+        self._scope = queue._scope
         self._taken = taken
         # What the end of a block need not raise, because a transaction has raised it.
         self._reported: tuple[type[Error], ...] = ()
         self.value = value
         """The value that was pushed."""
         self.attempts = taken.attempts
-        """How often the job was taken, this time included."""
+        """The number of this attempt, from 1."""
+        taken.begin()
 
     def __del__(self) -> None:
         if self.held:
@@ -112,22 +130,38 @@ class Job(BaseJob[V]):
     """A job that this process holds, until it ends the job, drops it or closes the map. A forked child cannot use it.
 
     A `with` block marks the job as done, or retries it if the block raises, unless the block has done either
-    itself. To store the job's result exactly once, call `t.done(job)` in the transaction that stores it.
+    itself. Ctrl-C, `SystemExit` and a cancellation release the job instead.
+    To store the job's result exactly once, call `t.done(job)` in the transaction that stores it.
     """
 
     def done(self) -> None:
         """Removes the job from its queue. Raises `JobLost` if it is no longer this worker's."""
         block(self._writer().done())
 
-    def retry(self, delay: Seconds = 0) -> None:
-        """Gives the job back, to be taken after `delay`. After its last attempt, sets it aside instead."""
-        block(self._writer().retry(delay))
+    def done_and_take(self) -> "Job[V] | None":
+        """As `done`, but the same write takes the next job. Returns `None` at once if none is due."""
+        return self._queue._next_job(Job, block(self._writer().done_and_take()))
+
+    def retry(self, delay: Seconds | None = None, *, reason: object = "") -> None:
+        """Reports a failed attempt. After its last one, the job is set aside with `reason`.
+
+        Otherwise it comes back after `delay`. The default is about a second, and doubles with each attempt up to an hour.
+        """
+        block(self._writer().retry(delay, _reason(reason)))
+
+    def release(self) -> None:
+        """Gives the job back in its old place, because this worker stops. That uses no attempt."""
+        block(self._writer().release())
+
+    def fail(self, reason: object) -> None:
+        """Sets the job aside without further attempts. `reason` is a text or an exception."""
+        block(self._writer().fail(_reason(reason)))
 
     def __enter__(self) -> "Job[V]":
         self._taken.check_open()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, kind: type[BaseException] | None, error: object, *_: object) -> None:
         try:
             if kind is None and not self._taken.was_ended():
                 with suppress(*self._reported):
@@ -135,7 +169,7 @@ class Job(BaseJob[V]):
             elif kind and issubclass(kind, Exception) and self.held:
                 # The job comes back after a failed retry too, and the block's exception says more.
                 with suppress(Error):
-                    self.retry()
+                    self.retry(reason=error)
         finally:
             self._taken.abandon()
 
@@ -146,21 +180,30 @@ class AsyncJob(BaseJob[V]):
     async def done(self) -> None:
         await finish(self._writer().done())
 
-    async def retry(self, delay: Seconds = 0) -> None:
-        await finish(self._writer().retry(delay))
+    async def done_and_take(self) -> "AsyncJob[V] | None":
+        return self._queue._next_job(AsyncJob, await finish(self._writer().done_and_take()))
+
+    async def retry(self, delay: Seconds | None = None, *, reason: object = "") -> None:
+        await finish(self._writer().retry(delay, _reason(reason)))
+
+    async def release(self) -> None:
+        await finish(self._writer().release())
+
+    async def fail(self, reason: object) -> None:
+        await finish(self._writer().fail(_reason(reason)))
 
     async def __aenter__(self) -> "AsyncJob[V]":
         self._taken.check_open()
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    async def __aexit__(self, kind: type[BaseException] | None, error: object, *_: object) -> None:
         try:
             if kind is None and not self._taken.was_ended():
                 with suppress(*self._reported):
                     await self.done()
             elif kind and issubclass(kind, Exception) and self.held:
                 with suppress(Error):
-                    await self.retry()
+                    await self.retry(reason=error)
         finally:
             self._taken.abandon()
 
@@ -170,14 +213,20 @@ class _Failed(Generic[V]):
         self._queue = queue
         self._failed = failed
         self.attempts = failed.attempts
-        """How often the job was taken."""
+        """The attempts that the job has used."""
+        self.reason = failed.reason
+        """The exception or the reason of its last attempt, or else how that has ended."""
+        self.failed_at = (
+            None if failed.failed_at is None else datetime.fromtimestamp(failed.failed_at, timezone.utc)
+        )
+        """When the job was set aside, unless release 0.9.0 did that."""
 
     def __repr__(self) -> str:
         try:
             shown = repr(self.value)
         except BadValue:
             shown = repr(self._failed.value)
-        return f"<raftmap.{type(self).__name__} {shown}, after {self.attempts} attempts>"
+        return f"<raftmap.{type(self).__name__} {shown}, after {self.attempts} attempts: {self.reason!r}>"
 
     @property
     def value(self) -> V:
@@ -221,7 +270,7 @@ class Queue(BaseQueue[V]):
     def take(self, timeout: Seconds | None = None) -> Job[V]:
         """Waits for the first job that is due. Raises `Empty` after `timeout`, which may be 0.
 
-        A job that cannot be decoded raises `BadValue`, and counts as a failed attempt.
+        A job that cannot be decoded raises `BadValue`. It uses no attempt, and comes back after a pause.
         """
         return self._job_of(Job, block(self._writer().take(timeout)), timeout)
 

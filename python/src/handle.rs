@@ -417,7 +417,7 @@ impl Handle {
             let ended = async {
                 tokio::join!(
                     handle.shared.leases.release_all(),
-                    handle.shared.jobs.retry_all(),
+                    handle.shared.jobs.release_all(),
                     handle.shared.pops.write()
                 )
             };

@@ -2,11 +2,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use pyo3::prelude::*;
 use raftmap::results::Bytes;
-use raftmap::{Error, Transaction, queue};
+use raftmap::{Ending, Error, Transaction, queue, ttl_as_millis};
 use raftmap_process::fork::ForkGuarded;
 use tokio::task::JoinSet;
 
@@ -31,10 +31,10 @@ impl TakenJobs {
         held
     }
 
-    pub(crate) async fn retry_all(&self) {
+    pub(crate) async fn release_all(&self) {
         let all = std::mem::take(&mut *locked(&self.0));
         let jobs = all.iter().filter_map(|held| held.upgrade()?.take()).filter(queue::Job::is_held);
-        let _expire_otherwise = JoinSet::from_iter(jobs.map(queue::Job::retry)).join_all().await;
+        let _expire_otherwise = JoinSet::from_iter(jobs.map(queue::Job::release)).join_all().await;
     }
 }
 
@@ -61,13 +61,7 @@ impl Queue {
                 _closed = handle.shared.open.acquire() => Err(Error::Stopped),
                 taken = queue.take_timeout(timeout.map_or(Duration::MAX, |timeout| timeout.0)) => taken,
             }?;
-            Ok(job.map(|job| Job {
-                value: job.value().clone(),
-                attempts: job.attempts(),
-                held: handle.shared.jobs.add(job),
-                was_ended: AtomicBool::new(false),
-                handle: handle.clone(),
-            }))
+            Ok(job.map(|job| Job::new(job, &handle)))
         })
     }
 
@@ -104,6 +98,25 @@ pub(crate) struct Job {
 }
 
 impl Job {
+    /// Wraps a job that goes back untouched unless Python [begins](Self::begin) it.
+    fn new(mut job: queue::Job, handle: &Handle) -> Self {
+        job.end_on_drop(Ending::Undo, "");
+        Self {
+            value: job.value().clone(),
+            attempts: job.attempts(),
+            held: handle.shared.jobs.add(job),
+            was_ended: AtomicBool::new(false),
+            handle: handle.clone(),
+        }
+    }
+
+    /// Ends the job by `ending` in the background, unless it has ended.
+    fn leave(&self, ending: Ending, reason: &str) {
+        if let Some(mut job) = self.held.take() {
+            job.end_on_drop(ending, reason);
+        }
+    }
+
     /// Lets `attempt` finish the job.
     pub(crate) fn finish_in(&self, attempt: &raftmap::Attempt) -> Result<(), Failure> {
         let finished = self.held.with(|job| job.as_ref().map(|job| attempt.done(job)));
@@ -147,13 +160,43 @@ impl Job {
         self.end(async |job| job.done_with(Transaction::new()).await.map(drop))
     }
 
-    fn retry(&self, delay: Seconds) -> Call {
-        self.end(move |job| job.retry_after(delay.0))
+    /// The call returns the next job, or `None`.
+    fn done_and_take(&self) -> Call {
+        self.was_ended.store(true, Ordering::Relaxed);
+        let held = self.held.clone();
+        self.handle.call(Length::Short, async move |handle| {
+            let next = held.take().ok_or(Error::JobLost)?.done_and_take().await?;
+            Ok(next.map(|job| Self::new(job, &handle)))
+        })
     }
 
-    /// Gives the job back in the background, unless it has ended.
+    fn retry(&self, delay: Option<Seconds>, reason: String) -> Call {
+        self.end(move |job| job.end(Ending::Retry(delay.map(|delay| ttl_as_millis(delay.0))), reason))
+    }
+
+    fn release(&self) -> Call {
+        self.end(queue::Job::release)
+    }
+
+    fn fail(&self, reason: String) -> Call {
+        self.end(move |job| job.fail(reason))
+    }
+
+    /// Hands the job to the program. From now on, a drop is a failed attempt.
+    fn begin(&self) {
+        self.held.with(|job| {
+            job.as_mut().map(|job| job.end_on_drop(Ending::Retry(None), "its worker has dropped it"))
+        });
+    }
+
+    /// Releases the job in the background, unless it has ended.
     fn abandon(&self) {
-        drop(self.held.take());
+        self.leave(Ending::Release, "");
+    }
+
+    /// Leaves the job, which this program cannot decode, to another worker.
+    fn pass_on(&self, reason: &str) {
+        self.leave(Ending::Pass, reason);
     }
 }
 
@@ -174,6 +217,17 @@ impl FailedJob {
     #[getter]
     fn attempts(&self) -> u32 {
         self.job.attempts()
+    }
+
+    #[getter]
+    fn reason(&self) -> String {
+        self.job.reason()
+    }
+
+    /// Returns a Unix time in seconds.
+    #[getter]
+    fn failed_at(&self) -> Option<f64> {
+        Some(self.job.failed_at()?.duration_since(UNIX_EPOCH).ok()?.as_secs_f64())
     }
 
     fn push_again(&self) -> Call {

@@ -22,15 +22,15 @@ def name(request):
 
 def test_a_block_finishes_its_job_or_retries_it_until_it_is_set_aside(m, either, name):
     queue = either.queue(name, ttl=LONG, attempts=2)
-    for value in "bad", {"good": 1}:
-        queue.push(value)
+    queue.push("bad")
     queue.push("later", delay=LONG)
     assert len(m) == 0
 
     for attempt in 1, 2:
         with pytest.raises(LookupError), queue.take() as job:
             assert (job.value, job.attempts, job.held) == ("bad", attempt, True)
-            raise LookupError
+            raise LookupError("no such user \udc80")
+    queue.push({"good": 1})
     with queue.take(timeout=0) as job:
         assert job.value == {"good": 1}
         assert queue.counts() == raftmap.Counts(waiting=1, running=1, failed=1)
@@ -39,7 +39,8 @@ def test_a_block_finishes_its_job_or_retries_it_until_it_is_set_aside(m, either,
         queue.take(timeout=0).__enter__()
 
     [failed] = m.queue(name).failed()
-    assert (failed.value, failed.attempts) == ("bad", 2)
+    assert (failed.value, failed.attempts, failed.reason) == ("bad", 2, "LookupError: no such user \\udc80")
+    assert failed.failed_at.tzinfo is not None
     assert failed.push_again() and not failed.discard()
     assert queue.counts() == (2, 0, 0)
 
@@ -68,7 +69,7 @@ def test_a_block_that_ends_its_job_itself_is_not_overruled(m, name):
     queue = m.queue(name, ttl=LONG)
     queue.push(1)
     with queue.take() as job:
-        job.retry()
+        job.retry(0)
     with pytest.raises(LookupError), queue.take(timeout=0) as job:
         job.done()
         raise LookupError
@@ -97,22 +98,51 @@ def test_the_end_of_a_block_raises_that_its_job_is_lost_unless_a_transaction_has
         assert all(job.held for job in jobs)
 
 
-def test_a_job_that_cannot_be_decoded_is_set_aside(open_handle, name):
-    open_handle(values="bytes").queue(name).push(b"no JSON")
+def test_a_job_that_cannot_be_decoded_waits_for_another_worker(open_handle, name):
+    raw = open_handle(values="bytes").queue(name, attempts=1)
+    raw.push(b"no JSON")
     queue = open_handle().queue(name, attempts=1)
     queue.push(1)
     with pytest.raises(raftmap.BadValue):
         queue.take()
 
-    taken = []
+    jobs = {job.value: job for job in (raw.take(PATIENCE), raw.take(PATIENCE))}
+    assert jobs[b"no JSON"].attempts == 1
+    jobs[b"no JSON"].fail(ValueError("unreadable"))
+    jobs[b"1"].done()
+    assert "no JSON" in repr(queue.failed()) and "ValueError: unreadable" in repr(queue.failed())
 
-    def is_set_aside():
-        with suppress(raftmap.Empty), queue.take(timeout=0) as job:
-            taken.append(job.value)
-        return queue.counts() == (0, 0, 1)
 
-    wait_until(is_set_aside)
-    assert taken == [1] and "no JSON" in repr(queue.failed())
+def test_a_job_that_is_set_aside_is_logged(m, name, caplog):
+    m.queue(name).push(1)
+    m.queue(name).take().fail("no such user")
+    wait_until(lambda: name in caplog.text and "no such user" in caplog.text)
+
+
+async def test_an_orderly_stop_uses_no_attempt(m, name):
+    queue = m.queue(name, ttl=LONG)
+    queue.push(1)
+    queue.take().release()
+    await (await m.aio.queue(name).take()).release()
+    for stop in KeyboardInterrupt, SystemExit:
+        with suppress(stop), queue.take(PATIENCE):
+            raise stop
+    with suppress(asyncio.CancelledError):
+        async with m.aio.queue(name).take(PATIENCE):
+            raise asyncio.CancelledError
+    with queue.take(PATIENCE) as job:
+        assert job.attempts == 1
+
+
+async def test_done_and_take_returns_the_next_job_or_none(m, name):
+    for number in range(3):
+        m.queue(name).push(number)
+    with m.queue(name).take() as first:
+        second = first.done_and_take()
+    second.release()
+    third = await (await m.aio.queue(name).take()).done_and_take()
+    assert (second.value, third.value, await third.done_and_take()) == (1, 2, None)
+    assert m.queue(name).counts() == (0, 0, 0)
 
 
 def test_mistakes_are_refused_and_change_nothing(m, open_handle, name):
@@ -144,7 +174,7 @@ def test_closing_a_handle_ends_its_take_and_gives_back_its_jobs(m, open_handle, 
     with pytest.raises(raftmap.Error):
         taking()
     with m.queue(name).take(PATIENCE) as again:
-        assert not job.held and again.attempts == 2
+        assert not job.held and again.attempts == 1
 
 
 async def test_a_block_whose_map_is_closed_raises_because_its_job_runs_again(m, open_handle, name):
@@ -207,7 +237,7 @@ async def cancelled_after(steps, awaitable):
 
 
 async def test_a_take_that_is_cancelled_at_any_step_loses_no_job(m, name):
-    queue = m.aio.queue(name, ttl=LONG, attempts=1000)
+    queue = m.aio.queue(name, ttl=LONG, attempts=1)
     for steps in range(60):
         await queue.push(steps)
         jobs = await cancelled_after(steps**2 // 8, queue.take()) or [await queue.take(PATIENCE)]

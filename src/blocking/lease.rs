@@ -1,6 +1,6 @@
 //! The blocking forms of leases, locks, elections and registrations.
 //!
-//! A lock is a key with a TTL, which its holder's *lease* renews in the background. If the process dies, the key
+//! A lock belongs to a *lease*, which is renewed in the background. If the process dies, the lease
 //! expires and the lock is free again. Permits of a semaphore, won elections and *claims* (keys that a lease holds with
 //! a value of the caller's choice) are all represented by [`Lock`]. A *registration* is a single key that is renewed in
 //! the same way.

@@ -3,11 +3,13 @@
 //! Unlike the async job, [`Job`] waits until it has gone back to its queue when it is dropped. A program may exit right after
 //! the drop, which would cut a background task short.
 
-use std::time::Duration;
+use std::fmt::Display;
+use std::time::{Duration, SystemTime};
 
 use super::runtime::{BlockingRuntime, BlockingWrapper};
 use super::{Attempt, Map};
 use crate::clerk::connection::inline::allow_short_wait;
+use crate::kv::{Ending, ttl_as_millis};
 use crate::queue::{self, Counts, Format, JobValue, Raw};
 use crate::results::Bytes;
 use crate::settings::DEFAULT_DEADLINE;
@@ -67,7 +69,7 @@ impl<F: Format> Queue<F> {
         /// Returns a handle whose jobs come back `ttl` after this process has died or was cut off. The default is 10 s.
         #[must_use]
         wrap fn with_ttl(ttl: Duration) -> Self;
-        /// Returns a handle whose workers set a job aside once it has had this many attempts. The default is 5.
+        /// Returns a handle whose workers set a job aside once it has had this many attempts. The default is 20.
         #[must_use]
         wrap fn with_attempts(attempts: u32) -> Self;
         /// Adds a job behind all others, and returns once it is on disk.
@@ -113,7 +115,7 @@ impl<F: Format> Job<F> {
     forward! { queue::Job;
         /// Returns the value that was pushed.
         direct fn value() -> &F::Value;
-        /// Returns how often the job was taken, this time included.
+        /// Returns the number of this attempt, from 1.
         direct fn attempts() -> u32;
         /// Returns whether this worker is still sure to hold the job. Sends no request, so the answer is no safety guarantee.
         direct fn is_held() -> bool;
@@ -129,30 +131,67 @@ impl<F: Format> Job<F> {
         self.done_with(Transaction::new()).map(drop)
     }
 
-    /// Gives the job back, in its old place. After its last attempt, sets it aside instead.
+    /// Removes the job, and takes the next one that is due with the same write. Returns `None` at once if there is none.
+    ///
+    /// # Errors
+    /// As [`queue::Job::done_and_take`].
+    pub fn done_and_take(self) -> Result<Option<Self>> {
+        let next = self.runtime.wait_with_timers_may_run_replica(self.inner.taken.done_and_take())?;
+        Ok(next.and_then(|next| Some(Self { inner: next.decoded().ok()?, runtime: self.runtime.clone() })))
+    }
+
+    /// Reports that the attempt has failed. The job comes back after a pause that grows, or is set aside after its last attempt.
     ///
     /// # Errors
     /// As [`queue::Job::retry`].
     pub fn retry(self) -> Result<()> {
-        self.retry_after(Duration::ZERO)
+        self.end(Ending::Retry(None), "")
     }
 
-    /// As [`retry`](Self::retry), but no worker gets the job before `delay` has passed.
+    /// As [`retry`](Self::retry), but the job keeps `reason` in case it is set aside.
+    ///
+    /// # Errors
+    /// As [`queue::Job::retry`].
+    pub fn retry_because(self, reason: impl Display) -> Result<()> {
+        self.end(Ending::Retry(None), reason)
+    }
+
+    /// As [`retry`](Self::retry), but the pause is `delay`. With none, the job is back in its old place.
     ///
     /// # Errors
     /// As [`queue::Job::retry`].
     pub fn retry_after(self, delay: Duration) -> Result<()> {
-        self.runtime.wait_may_run_replica(self.inner.taken.retry_after(delay))
+        self.end(Ending::Retry(Some(ttl_as_millis(delay))), "")
+    }
+
+    /// Gives the job back without using an attempt, because this worker stops.
+    ///
+    /// # Errors
+    /// As [`queue::Job::release`].
+    pub fn release(self) -> Result<()> {
+        self.end(Ending::Release, "")
+    }
+
+    /// Sets the job aside with `reason`, without further attempts.
+    ///
+    /// # Errors
+    /// As [`queue::Job::fail`].
+    pub fn fail(self, reason: impl Display) -> Result<()> {
+        self.end(Ending::Fail, reason)
+    }
+
+    fn end(mut self, ending: Ending, reason: impl Display) -> Result<()> {
+        self.inner.taken.part_with(ending, reason);
+        self.runtime.wait_with_timers_may_run_replica(self.inner.taken.end())
     }
 }
 
 impl<F: Format> Drop for Job<F> {
     fn drop(&mut self) {
         if self.inner.is_held() {
-            let retry = || {
-                self.runtime.wait_with_timeout(DEFAULT_DEADLINE, self.inner.taken.retry_after(Duration::ZERO))
-            };
-            let _expires_otherwise = allow_short_wait(|wait| wait(), retry);
+            self.inner.taken.part_as_dropped();
+            let retry = || self.runtime.wait_with_timeout(DEFAULT_DEADLINE, self.inner.taken.end());
+            let _repeated_otherwise = allow_short_wait(|wait| wait(), retry);
         }
     }
 }
@@ -163,8 +202,12 @@ impl<F: Format> FailedJob<F> {
         direct fn value() -> Result<F::Value>;
         /// Returns the value as it is stored.
         direct fn bytes() -> &Bytes;
-        /// Returns how often the job was taken.
+        /// Returns the number of attempts that the job has used.
         direct fn attempts() -> u32;
+        /// Returns what the job's last worker has said of its failure, or else how its last run has ended.
+        direct fn reason() -> String;
+        /// Returns when the job was set aside, by its worker's clock.
+        direct fn failed_at() -> Option<SystemTime>;
         /// Moves the job to the end of its queue, as a new one. Returns `false` if it was pushed again or discarded before.
         wait fn push_again() -> Result<bool>;
         /// Removes the job for good. Returns `false` if it was pushed again or discarded before.

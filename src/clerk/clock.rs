@@ -30,3 +30,9 @@ pub(crate) fn time_since_boot() -> Duration {
     static BEGUN: OnceLock<Instant> = OnceLock::new();
     BEGUN.get_or_init(Instant::now).elapsed()
 }
+
+/// Returns the wall clock in milliseconds since 1970, or 0 if it shows an earlier time.
+pub(crate) fn unix_ms() -> u64 {
+    let since = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}

@@ -143,8 +143,12 @@ impl Clerk {
         self.check_usable().err().unwrap_or(Error::RuntimeEnded)
     }
 
-    /// Refuses new calls, and ends the calls that have had no effect. The writes that were sent continue.
+    /// Gives back the jobs that this client holds, refuses new calls, and ends the calls that have had no effect. The writes that were
+    /// sent continue.
     pub(crate) fn refuse_new_calls(&self) {
+        if self.check_usable().is_ok() {
+            self.shared.workers.release_jobs();
+        }
         self.shared.refuse_new_calls();
     }
 
@@ -156,7 +160,7 @@ impl Clerk {
     /// Refuses new calls, waits for the writes that were sent, and closes the session. Gives up after `timeout`, or
     /// sooner if this client is a guest of a shared map.
     pub(crate) async fn close_gracefully(&self, timeout: Duration) {
-        self.shared.refuse_new_calls();
+        self.refuse_new_calls();
         let began = Instant::now();
         // Returns how much longer to wait: the rest of `timeout`, but for a guest at most `guest_time_left`. The role
         // is checked each time, because a guest may become the host meanwhile.

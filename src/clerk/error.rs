@@ -294,7 +294,7 @@ pub enum Error {
         why: String,
     },
     /// A membership change or a bootstrap has begun, or may have begun, and continues. Repeat the call to keep waiting.
-    /// This variant arises only when `?` converts another error type.
+    /// `?` makes this variant from the errors of those calls. A `done_and_take` that gets no answer ends with it too.
     #[error(transparent)]
     Unfinished(Box<dyn std::error::Error + Send + Sync>),
     /// An error of another type, such as a [`StartError`](crate::errors::StartError), which `downcast` returns. This
@@ -360,6 +360,15 @@ pub enum Error {
     #[non_exhaustive]
     Damaged {
         /// The file, and the remedy.
+        why: String,
+    },
+    /// A job does not fit the type of its queue. It has gone back, for another worker after a pause, and has used no attempt.
+    #[error("a job of the queue \"{}\" has gone back for another worker: {why}", queue.escape_ascii())]
+    #[non_exhaustive]
+    BadJob {
+        /// The queue's name, with the prefix of its handle.
+        queue: Bytes,
+        /// Why the value cannot be decoded.
         why: String,
     },
 }
@@ -463,6 +472,7 @@ impl Error {
             | Self::Forked
             | Self::ClaimLost { .. }
             | Self::JobLost
+            | Self::BadJob { .. }
             | Self::SnapshotExpired
             | Self::Unmet { .. }
             | Self::NotSent
@@ -543,6 +553,12 @@ fn quota_message(used: u64, quota: u64, set_by: Option<QuotaSource>) -> String {
             return format!(
                 "{source} is too small for another copy of the map and its log: free disk space there, or inodes if `df -i` shows none; \
                  deleting keys helps only while some space is free"
+            );
+        }
+        Some(QuotaSource::Backlog) => {
+            return format!(
+                "the queue is long, and takes no job while the map uses more than 80 % of its quota, {used} bytes of the {quota} \
+                 allowed: run its workers, delete keys, or set a larger quota with `set_quota`"
             );
         }
         Some(QuotaSource::Setting) => "",

@@ -15,7 +15,9 @@ impl Clerk {
     }
 
     /// Returns a handle without a prefix, which may use internal keys as well as the user's.
-    pub(super) fn with_whole_keys(&self) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_whole_keys(&self) -> Self {
         Self { prefix: Bytes::new(), is_internal: true, ..self.clone() }
     }
 

@@ -349,6 +349,11 @@ impl ClientMachine {
         self.servers.address(server)
     }
 
+    /// Returns the addresses at which another client reaches the known servers.
+    pub(super) fn known_addresses(&self) -> Vec<ServerAddress> {
+        self.servers.addresses().cloned().map(ServerAddress::Remote).collect()
+    }
+
     /// Records the address that the server's name resolved to.
     pub fn set_resolved_address(&mut self, server: ServerId, address: SocketAddr) {
         self.servers.set_resolved_address(server, address);
@@ -418,7 +423,7 @@ impl ClientMachine {
         self.start_call(now, deadline, kind)
     }
 
-    /// Starts a transaction that renews TTLs.
+    /// Starts a transaction that renews a lease.
     ///
     /// A backlog of writes must not cost the client its locks. The renewal therefore gets the next free sequence number
     /// ahead of all waiting writes, and is exempt from the limit on calls in flight.

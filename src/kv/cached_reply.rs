@@ -36,12 +36,14 @@ pub(super) struct CachedReply {
 }
 
 /// Abort reasons in the order of their codes, which start at 1.
-const ABORT_REASONS: [AbortReason; 5] = [
+const ABORT_REASONS: [AbortReason; 7] = [
     AbortReason::NoNumber,
     AbortReason::Overflow,
     AbortReason::TooLong,
     AbortReason::TooMany,
     AbortReason::Outside,
+    AbortReason::LeaseEnding,
+    AbortReason::QueueUsed,
 ];
 
 impl From<Reply> for CachedReply {

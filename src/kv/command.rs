@@ -241,7 +241,7 @@ pub enum Request {
     },
     /// Advance log time over an outage, which does not count for sessions and leases.
     Resume {
-        /// The keys whose TTLs are those of leases.
+        /// Further keys to postpone, as earlier releases have listed them.
         #[serde(deserialize_with = "codec::deserialize_at_most::<RESUMED_KEYS_MAX, _, _>")]
         leased: Vec<SelectedKey>,
     },
@@ -258,6 +258,13 @@ pub enum Request {
         /// The request id of the write.
         id: RequestId,
     },
+    /// End the leases of a private map's clients, which have ended with its last run.
+    EndPrivateLeases {
+        /// Whether those leases are left to their TTLs instead, whatever opens follow.
+        spares: bool,
+    },
+    /// Convert some jobs of release 0.9.0.
+    ConvertJobs,
 }
 
 impl Request {
@@ -271,7 +278,9 @@ impl Request {
             | Self::Close { .. }
             | Self::Tick
             | Self::Resume { .. }
-            | Self::ShortTick { .. } => None,
+            | Self::ShortTick { .. }
+            | Self::EndPrivateLeases { .. }
+            | Self::ConvertJobs => None,
         }
     }
 
@@ -285,7 +294,9 @@ impl Request {
             | Self::Tick
             | Self::Resume { .. }
             | Self::ShortTick { .. }
-            | Self::Cancel { .. } => None,
+            | Self::Cancel { .. }
+            | Self::EndPrivateLeases { .. }
+            | Self::ConvertJobs => None,
         }
     }
 }

@@ -13,6 +13,7 @@
 
 use bytes::Bytes;
 
+use super::action::Action;
 use super::command::WriteFingerprint;
 use super::limits::Limits;
 use super::query::scan::Keys;
@@ -31,6 +32,7 @@ const INSERT_TAG: u64 = 4;
 const CLEAR_TAG: u64 = 5;
 const TOUCH_TAG: u64 = 6;
 const REPLACE_TAG: u64 = 7;
+const PERFORM_TAG: u64 = 8;
 
 // The bincode tags of the variants of `Condition`.
 const AT_TAG: u64 = 0;
@@ -87,6 +89,8 @@ pub(crate) enum StepKind<'a> {
     Touch,
     /// Stores a value, and keeps the key's TTL.
     Replace,
+    /// Works on a lease, a lock or a job.
+    Perform(Action),
 }
 
 /// Where a range of [`Keys`] ends.
@@ -187,6 +191,10 @@ impl<'a> TransactionStepRef<'a> {
             INSERT_TAG => (StepKind::Insert, rest.read_length_prefixed()?, true),
             TOUCH_TAG => (StepKind::Touch, &[][..], true),
             REPLACE_TAG => (StepKind::Replace, rest.read_length_prefixed()?, false),
+            PERFORM_TAG => {
+                let value = rest.read_length_prefixed()?;
+                (StepKind::Perform(rest.read_small()?), value, false)
+            }
             _ => return None,
         };
 
@@ -197,8 +205,12 @@ impl<'a> TransactionStepRef<'a> {
     /// Returns whether the step's key and value have allowed lengths. The bounds of a clear are not limited.
     #[inline]
     fn is_within_limits(&self, limits: &Limits) -> bool {
-        if matches!(self.verb, StepKind::Clear(_)) {
-            return true;
+        match self.verb {
+            StepKind::Clear(_) => return true,
+            StepKind::Perform(action) => {
+                return action.check(self.key.len(), self.value.len(), limits).is_ok();
+            }
+            _ => {}
         }
 
         // The limit applies to the key that an insert generates, which is longer than its prefix.
@@ -228,6 +240,7 @@ impl From<TransactionStepRef<'_>> for TransactionWriteStep {
             StepKind::Clear(end) => Self::Clear { keys: end.into_keys(key, Bytes::copy_from_slice) },
             StepKind::Touch => Self::Touch { key, ttl_ms },
             StepKind::Replace => Self::Replace { key, value },
+            StepKind::Perform(action) => Self::Perform { key, value, action: action.into() },
         }
     }
 }

@@ -11,6 +11,8 @@
 //!                 the first part         left out                   the second part
 //! ```
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use raftmap_storage::table::Direction;
 
@@ -18,12 +20,13 @@ use super::layers::ReadResult;
 use super::prefix::first_key_after_prefix;
 use super::query::scan::{Keys, Page, Scan};
 use super::store::pairs::PairStore;
-use super::transaction::TransactionWriteStep;
 
 /// The start of every internal key. It is not text in UTF-8, and sorts after nearly all other keys.
 pub const INTERNAL_PREFIX: &[u8] = b"\xff\xffraftmap\xc1";
 /// The length in bytes of an internal key without its name.
 pub(crate) const INTERNAL_HEAD_BYTES: usize = INTERNAL_PREFIX.len() + 1;
+/// The byte before a segment of a lock's name that begins like a contender's digits, or with this byte.
+pub(super) const LOCK_ESCAPE: u8 = b'~';
 
 /// A part of the internal key space. The discriminant is stored in the keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,13 +40,22 @@ pub enum InternalSpace {
     RedisPrefixes = b'r',
     /// What the Python package keeps for Django, `limits` and `memoize`.
     Python = b'p',
-    /// The jobs of work queues.
-    Queues = b'q',
+    /// The work queues of release 0.9.0, until they are converted.
+    OldQueues = b'q',
+    /// Work queues and their jobs.
+    Jobs = b'j',
+    /// Which queues have had jobs.
+    UsedQueues = b'u',
+    /// Leases, and the lists of their property.
+    Leases = b'e',
     /// Never stored. The condition of a held lock has such a key until the client commits it.
     HeldLocks = b'h',
 }
 
 impl InternalSpace {
+    /// The spaces of leases, locks and jobs, whose keys depend on each other.
+    pub(crate) const OF_ACTIONS: [Self; 3] = [Self::Leases, Self::Locks, Self::Jobs];
+
     /// Returns the internal key for `name` in this space.
     pub fn key(self, name: &[u8]) -> Bytes {
         [INTERNAL_PREFIX, &[self as u8], name].concat().into()
@@ -61,16 +73,33 @@ pub fn is_internal(key: &[u8]) -> bool {
     key.starts_with(INTERNAL_PREFIX)
 }
 
-/// Returns the key on which a client needs rights to use `key`: the name of an internal key, and any other key itself.
-pub(crate) fn key_for_rights(key: &[u8]) -> &[u8] {
-    if is_internal(key) { key.get(INTERNAL_HEAD_BYTES..).unwrap_or_default() } else { key }
+/// Returns the key on which a client needs rights to use `key`: the name of an internal key, and any other key itself. The keys
+/// that have no name of the user's need the rights to all keys.
+pub(crate) fn key_for_rights(key: &[u8]) -> Cow<'_, [u8]> {
+    if let Some(name) = InternalSpace::Locks.name_in(key) {
+        return unescaped(name);
+    }
+    let is_nameless = InternalSpace::Leases.name_in(key).or(InternalSpace::UsedQueues.name_in(key)).is_some();
+    match is_internal(key) {
+        true => key.get(INTERNAL_HEAD_BYTES..).filter(|_| !is_nameless).unwrap_or_default().into(),
+        false => key.into(),
+    }
 }
 
-impl TransactionWriteStep {
-    /// Returns whether this step changes a work queue.
-    pub(crate) fn is_of_queue(&self) -> bool {
-        InternalSpace::Queues.name_in(self.key()).is_some()
+/// Returns the name of a key in [`InternalSpace::Locks`] as the user has spelled it.
+fn unescaped(name: &[u8]) -> Cow<'_, [u8]> {
+    if !name.contains(&LOCK_ESCAPE) {
+        return name.into();
     }
+    let segments = name
+        .split(|byte| *byte == b'/')
+        .map(|segment| segment.strip_prefix(&[LOCK_ESCAPE]).unwrap_or(segment));
+    Vec::from_iter(segments).join(&b'/').into()
+}
+
+/// Returns whether `key` is of a lease, a lock or a job.
+pub(crate) fn is_of_lease_lock_or_job(key: &[u8]) -> bool {
+    is_internal(key) && InternalSpace::OF_ACTIONS.iter().any(|space| space.name_in(key).is_some())
 }
 
 impl Keys {
@@ -90,7 +119,7 @@ impl Keys {
         let head = start.get(..INTERNAL_HEAD_BYTES).filter(|head| self.is_within_prefix(head));
         let Some(head) = head else { return Some(Self::all()) };
 
-        let name = |key: &[u8]| key.strip_prefix(head).map(Bytes::copy_from_slice);
+        let name = |key: &[u8]| key.starts_with(head).then(|| Bytes::copy_from_slice(&key_for_rights(key)));
         let start = name(start).unwrap_or_default();
         Some(match self {
             Self::Prefix(_) => Self::Prefix(start),
@@ -149,7 +178,9 @@ mod tests {
             assert_eq!(keys.range_for_rights().unwrap().is_within_prefix(b"app/"), is_allowed, "{keys:?}");
         };
 
-        assert_eq!(key_for_rights(&lock("app/job")), b"app/job");
+        assert_eq!(*key_for_rights(&lock("app/job")), *b"app/job");
+        assert_eq!(*key_for_rights(&lock("~00001/~~job/")), *b"00001/~job/");
+        assert!(key_for_rights(&InternalSpace::Leases.key(b"app/")).is_empty());
         check(Keys::prefix(lock("app/job/")), true);
         check(Keys::Range { start: lock("app/a"), end: Some(lock("app/b")) }, true);
         check(Keys::prefix(lock("ap")), false);

@@ -81,6 +81,8 @@ pub struct StateMachine {
     /// No entry after this index has set a TTL. This is not replicated state: a map that is loaded from a snapshot
     /// starts with the snapshot's index.
     pub(super) last_ttl_write: Index,
+    /// Whether an entry has found no old jobs to convert, after which none can appear. This is not replicated state.
+    pub(super) has_converted_jobs: bool,
     /// The key-value pairs and their TTLs.
     pub(super) pairs: PairStore,
     /// The client sessions and their cached replies.
@@ -108,6 +110,7 @@ impl StateMachine {
             log_time: LogTime::default(),
             applied: Position::ZERO,
             last_ttl_write: Index(0),
+            has_converted_jobs: false,
             pairs: PairStore::default(),
             sessions: Sessions::default(),
         }
@@ -135,7 +138,7 @@ impl StateMachine {
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<ApplyOutcome> {
         match &proposal.request {
-            Request::Resume { leased } => self.resume(position, proposal.at, leased)?,
+            Request::Resume { leased } => self.resume(position, proposal.at, leased, observer)?,
             request => self.advance_time(position, proposal.at, max_keys_expired_by(request), observer)?,
         }
 
@@ -146,13 +149,21 @@ impl StateMachine {
                 self.execute_command(owner, write.id, (&write.command).into(), observer)
             }
             Request::Tick | Request::ShortTick { .. } | Request::Resume { .. } => Ok(ApplyOutcome::Ticked),
+            Request::EndPrivateLeases { spares } => self
+                .change(observer, |overlay| overlay.end_private_leases(spares))
+                .map(|_| ApplyOutcome::Ticked),
+            Request::ConvertJobs => {
+                self.has_converted_jobs =
+                    self.change(observer, |overlay| overlay.convert_old_jobs())? != Some(true);
+                Ok(ApplyOutcome::Ticked)
+            }
             Request::Cancel { owner, id } => Ok(self.cancel(owner, id)),
             Request::Transact { owner, transact: Transact { id, transaction } } => self.execute_transaction(
                 owner,
                 id,
                 transaction.fingerprint(),
                 |pairs, version, now, limits| {
-                    pairs.transact_on_overlay(&transaction, version, now, limits, observer)
+                    pairs.transact_on_overlay(&transaction, owner, version, now, limits, observer)
                 },
             ),
         }
@@ -230,9 +241,14 @@ impl StateMachine {
                     let in_place = pairs.transact_in_place(transaction, version, now, limits, observer)?;
                     match in_place {
                         Some(transacted) => Ok(Ok(transacted)),
-                        None => {
-                            pairs.transact_on_overlay(&transaction.into(), version, now, limits, observer)
-                        }
+                        None => pairs.transact_on_overlay(
+                            &transaction.into(),
+                            owner,
+                            version,
+                            now,
+                            limits,
+                            observer,
+                        ),
                     }
                 },
             ),
@@ -258,7 +274,7 @@ impl StateMachine {
         self.log_time = self.log_time.max(at);
 
         self.sessions.expire_idle(self.log_time, &self.limits);
-        self.pairs.remove_expired(self.log_time, expired_keys_max, observer)
+        self.remove_expired(expired_keys_max, observer)
     }
 
     /// Skips a committed entry that carries no proposal, such as a leader's no-op or the bootstrap entry.

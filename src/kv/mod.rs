@@ -12,8 +12,8 @@
 //! 4. Otherwise the write changes the pairs (`store`). Each stored key gets the entry's index as its *version*.
 //!
 //! Reads do not pass through the log (`query`). The whole state can be serialized, so that the log can be compacted
-//! (`snapshot`). A large map keeps its older pairs in the tables of an LSM tree (`layers`). Locks and the library's
-//! other own keys lie where the user's ranges do not reach (`internal`).
+//! (`snapshot`). A large map keeps its older pairs in the tables of an LSM tree (`layers`). The library's own keys lie
+//! where the user's ranges do not reach (`internal`). Those of `leases`, `locks` and `jobs` have steps of their own (`action`).
 //!
 //! # Determinism
 //!
@@ -24,20 +24,24 @@
 
 #![deny(clippy::disallowed_methods)]
 
+mod action;
 mod batch;
 mod cached_reply;
 mod cancellation;
 mod command;
 mod command_ref;
 mod encoded;
+mod expiry;
 mod internal;
+mod jobs;
 pub(crate) mod layers;
-mod leftovers;
+mod leases;
 mod lent;
 mod limits;
-mod lock_queues;
+mod locks;
 mod machine;
 mod old_entries;
+mod old_locks;
 mod operation;
 mod outage;
 mod overdue;
@@ -55,6 +59,7 @@ mod store;
 mod tests;
 mod transaction;
 
+pub use self::action::{Acquired, Action, Ending, IfTaken, JobImport, LeaseTerms, Renewal, Took};
 pub use self::batch::{BATCH_BYTES_MAX, WRITES_PER_BATCH_MAX, WriteBatch};
 pub(crate) use self::batch::{UnencodedWrite, WriteBatchBuilder};
 pub use self::command::{
@@ -62,13 +67,17 @@ pub use self::command::{
     SessionOwner, Write, WriteFingerprint,
 };
 pub(crate) use self::command_ref::{CommandRef, MapCommandKind};
-pub(crate) use self::internal::key_for_rights;
 pub use self::internal::{INTERNAL_PREFIX, InternalSpace, is_internal};
+pub(crate) use self::internal::{is_of_lease_lock_or_job, key_for_rights};
+pub use self::jobs::{
+    DEFAULT_PRIORITY, JobRecord, JobState, LastEnding, OldQueuePart, QueueKeys, QueuePart, QueueRecord,
+    REASON_BYTES_MAX, job_in_place,
+};
 pub use self::layers::{FlushKind, FrozenTree, ReadResult, ResidentCopy};
-pub use self::leftovers::{LeaseKind, LeasedKeyExpiry};
+pub use self::leases::lease_key;
 pub use self::lent::{LentClock, LentMap};
 pub use self::limits::{KEY_BYTES_MAX, LimitError, Limits, LimitsError, SESSION_WINDOW_MIN, VALUE_BYTES_MAX};
-pub(crate) use self::lock_queues::{contender_value, split_contender_value};
+pub use self::locks::{Contender, LockKeys, PERMITS_MAX};
 pub use self::machine::{ApplyError, StateMachine};
 pub(crate) use self::operation::{WriteOperation, WriteRef};
 pub(crate) use self::overdue::HiddenKeys;
@@ -103,11 +112,12 @@ pub use self::store::pairs::Versioned;
 pub use self::store::tree::KEYS_PER_PREFETCH_MAX;
 pub(crate) use self::store::ttl::{EXPIRY_TIME_BYTES, map_key_length, queue_key_of, split_queue_key};
 pub(crate) use self::transaction::PartsOwner;
+pub use self::transaction::ttl_as_millis;
 pub use self::transaction::{
     AbortReason, Aborted, CONDITIONS_MAX, Condition, NARROW_TRANSACTION_PARTS_MAX,
     PAIRS_COUNTED_OR_CLEARED_MAX, PAIRS_COUNTED_PER_TRANSACTION_MAX, STEPS_MAX, Transact, Transacted,
     Transaction, TransactionLimitError, TransactionWriteStep,
 };
-pub(crate) use self::transaction::{add_to_decimal, pushed_key, pushed_keys_range, ttl_as_millis};
+pub(crate) use self::transaction::{add_to_decimal, pushed_key, pushed_keys_range};
 pub use crate::codec::CodecError;
 pub(crate) use raftmap_storage::table::Direction;

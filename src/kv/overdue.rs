@@ -6,11 +6,13 @@
 use bytes::Bytes;
 use raftmap_storage::table::Direction;
 
+use super::action::Action;
 use super::command::LogTime;
 use super::command_ref::MapCommandKind;
 use super::encoded::{KeyRangeEnd, StepKind};
-use super::internal::is_internal;
+use super::internal::{InternalSpace, is_internal};
 use super::layers::ReadResult;
+use super::leases::lease_records;
 use super::machine::StateMachine;
 use super::operation::WriteOperation;
 use super::query::scan::{Keys, Page, Scan};
@@ -34,11 +36,11 @@ impl PairStore {
     #[inline]
     pub(super) fn is_hidden(&self, key: &[u8]) -> ReadResult<bool> {
         let Some(hidden) = self.hidden else { return Ok(false) };
-        Ok(self.expiry(key)?.is_some_and(|end| self.hides(hidden, key, end)))
+        self.expiry(key)?.map_or(Ok(false), |end| self.hides(hidden, key, end))
     }
 
-    fn hides(&self, hidden: HiddenKeys, key: &[u8], end: LogTime) -> bool {
-        end <= hidden.through && !(hidden.spares_leases && self.ttls.leased.contains_key(key))
+    fn hides(&self, hidden: HiddenKeys, key: &[u8], end: LogTime) -> ReadResult<bool> {
+        Ok(end <= hidden.through && !(hidden.spares_leases && self.is_leased(key)?))
     }
 
     /// Returns the first page of `scan` that has a visible pair or is the last, without its hidden pairs.
@@ -86,11 +88,13 @@ impl StateMachine {
     /// A table cannot be read.
     pub(crate) fn visible_len(&self) -> ReadResult<usize> {
         let Some(hidden) = self.pairs.hidden else { return Ok(self.len()) };
-        let mut len = self.len();
+        let mut len = Ok(self.len());
         self.pairs.for_each_expired(hidden.through, |key, end| {
-            len = len.saturating_sub((self.pairs.hides(hidden, key, end) && !is_internal(key)).into());
+            if let (Ok(before), false) = (&len, is_internal(key)) {
+                len = self.pairs.hides(hidden, key, end).map(|hides| before.saturating_sub(hides.into()));
+            }
         })?;
-        Ok(len)
+        len
     }
 
     /// Returns whether some key may have a TTL that ends at or before `through`. This is cheap, and reads no table.
@@ -102,6 +106,13 @@ impl StateMachine {
     /// Returns whether the TTL of `key` may end at or before `through`. Without the disk, that is not always known.
     pub(crate) fn may_be_overdue(&self, key: &[u8], through: LogTime) -> bool {
         !matches!(self.pairs.expiry(key).map(|end| end.is_some_and(|end| end <= through)), Ok(false))
+            || self.may_belong_to_overdue_lease(key, through)
+    }
+
+    /// Returns the same for a lease that may own `key`, or a key in the range that begins there.
+    fn may_belong_to_overdue_lease(&self, key: &[u8], through: LogTime) -> bool {
+        let can_be_owned = InternalSpace::Locks.name_in(key).or(InternalSpace::Jobs.name_in(key)).is_some();
+        can_be_owned && self.may_have_overdue_in(&lease_records(), through)
     }
 
     /// Returns the same for any key that `scan` has yet to read.
@@ -111,6 +122,9 @@ impl StateMachine {
     }
 
     fn may_have_overdue_between(&self, start: &[u8], end: Option<&[u8]>, through: LogTime) -> bool {
+        if self.may_belong_to_overdue_lease(start, through) {
+            return true;
+        }
         for sample in RANGE_SAMPLES {
             let Ok(ttls) = self.pairs.expiries_from(start, sample) else { return true };
             let inside = &ttls[..ttls.partition_point(|(key, _)| end.is_none_or(|end| &key[..] < end))];
@@ -133,9 +147,7 @@ impl StateMachine {
             Condition::At { key, .. } | Condition::Present { key } | Condition::Holds { key, .. } => {
                 self.may_be_overdue(key, through)
             }
-            Condition::Count { keys, .. } => {
-                condition.lease_kind().is_none() && self.may_have_overdue_in(keys, through)
-            }
+            Condition::Count { keys, .. } => self.may_have_overdue_in(keys, through),
         }
     }
 
@@ -150,13 +162,13 @@ impl StateMachine {
 
         transaction.conditions().any(|condition| self.may_test_overdue(&condition, through))
             || transaction.steps().any(|step| match step.verb {
-                StepKind::Put | StepKind::Insert => false,
-                StepKind::Clear(KeyRangeEnd::WithPrefix) => {
+                StepKind::Clear(KeyRangeEnd::WithPrefix) | StepKind::Perform(Action::Acquire { .. }) => {
                     self.may_have_overdue_in(&Keys::Prefix(Bytes::copy_from_slice(step.key)), through)
                 }
                 StepKind::Clear(KeyRangeEnd::Before(end)) => {
                     self.may_have_overdue_between(step.key, end, through)
                 }
+                StepKind::Put | StepKind::Insert | StepKind::Perform(_) => false,
                 StepKind::Append
                 | StepKind::Delete
                 | StepKind::Add { .. }

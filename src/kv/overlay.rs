@@ -19,9 +19,13 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use raftmap_storage::table::TableError;
 
-use super::command::LogTime;
+use super::action::Action;
+use super::command::{LogTime, SessionOwner};
 use super::layers::ReadResult;
 use super::limits::Limits;
+use super::locks::LockKeys;
+use super::machine::StateMachine;
+use super::prefix::first_key_after_prefix;
 use super::query::history::KeyChangeObserver;
 use super::query::scan::Keys;
 use super::store::pairs::PairStore;
@@ -30,29 +34,39 @@ use super::transaction::{
     TransactionWriteStep, add_to_decimal, pushed_key,
 };
 
+/// The most keys that the actions of one transaction may list, before it is aborted.
+const KEYS_LISTED_MAX: usize = 32_768;
+
+/// The result of a step, or of a part of one.
+pub(super) type StepResult<T = ()> = Result<T, TransactionStepFailure>;
+
 /// The pending changes of the steps that have run so far.
-struct TransactionOverlay<'a> {
+pub(super) struct TransactionOverlay<'a> {
     /// The map as it was before the transaction.
-    pairs: &'a PairStore,
-    limits: &'a Limits,
+    pub(super) pairs: &'a PairStore,
+    pub(super) limits: &'a Limits,
     /// The index of the transaction's log entry.
-    version: u64,
+    pub(super) version: u64,
     /// The log time from which TTLs are measured.
-    now: LogTime,
+    pub(super) now: LogTime,
+    /// The client that has sent the transaction.
+    pub(super) owner: SessionOwner,
     /// The new value of each changed key, or `None` if the key is removed.
-    changed: BTreeMap<Bytes, Option<Bytes>>,
+    pub(super) changed: BTreeMap<Bytes, Option<Bytes>>,
     /// The new expiry time of each key whose TTL is set, or `None` if the key is left without a TTL.
     expiries: BTreeMap<Bytes, Option<LogTime>>,
     /// The total length of all values stored so far, including those that a later step overwrote.
     stored: u64,
     /// The number of pairs that clear steps have examined so far.
     examined: usize,
-    /// The number that the transaction returns: the result of its last add, clear or touch step.
+    /// The number of keys that actions have listed so far.
+    listed: usize,
+    /// The number that the transaction returns: the result of its last add, clear, touch or action.
     number: i64,
 }
 
 /// Why a step has ended its transaction.
-enum TransactionStepFailure {
+pub(super) enum TransactionStepFailure {
     /// The step is invalid for the current data. All members reach this same outcome.
     Aborted(AbortReason),
     /// This member could not read a table, so the transaction has no outcome yet.
@@ -132,6 +146,7 @@ impl PairStore {
     pub(super) fn transact_on_overlay(
         &mut self,
         transaction: &Transaction,
+        owner: SessionOwner,
         version: u64,
         now: LogTime,
         limits: &Limits,
@@ -148,7 +163,7 @@ impl PairStore {
         }
 
         // Run the steps without changing the map.
-        let mut overlay = TransactionOverlay::new(self, version, now, limits);
+        let mut overlay = TransactionOverlay { owner, ..TransactionOverlay::new(self, version, now, limits) };
         for (position, step) in transaction.steps.iter().enumerate() {
             match overlay.apply_step(position, step) {
                 Ok(()) => {}
@@ -157,27 +172,53 @@ impl PairStore {
             }
         }
 
-        // Every step has succeeded, so write the values to the map.
         let TransactionOverlay { changed, expiries, number, .. } = overlay;
+        self.write_changes(changed, expiries, version, observer)?;
+        Ok(Ok(Transacted::Done { version, number }))
+    }
+
+    /// Writes the values and then the TTLs of an overlay to the map. Any of the keys may have an old TTL to replace.
+    fn write_changes(
+        &mut self,
+        changed: BTreeMap<Bytes, Option<Bytes>>,
+        expiries: BTreeMap<Bytes, Option<LogTime>>,
+        version: u64,
+        observer: &mut impl KeyChangeObserver,
+    ) -> ReadResult<()> {
         for (key, value) in changed {
             match value {
                 Some(value) => _ = self.put_and_notify(&key, &value, version, observer)?,
                 None => _ = self.delete_and_notify(&key, observer)?,
             }
         }
+        expiries.into_iter().try_for_each(|(key, expires_at)| self.set_expiry(&key, true, expires_at))
+    }
+}
 
-        // Then write the TTLs. Any of the keys may have an old TTL to replace. A transaction with a *lease mark* sets
-        // TTLs that its client keeps renewing, as for a lock, and the map remembers those keys: see `leftovers`.
-        for (key, expires_at) in expiries {
-            self.set_expiry(&key, true, expires_at)?;
-            if let Some(expires_at) = expires_at
-                && let Some(kind) = transaction.lease_kind()
-            {
-                self.mark_leased(kind, &key, expires_at);
-            }
+impl StateMachine {
+    /// Returns an overlay without changes, for the current entry.
+    pub(super) fn overlay(&self) -> TransactionOverlay<'_> {
+        TransactionOverlay::new(&self.pairs, self.applied.index.0, self.log_time, &self.limits)
+    }
+
+    /// Makes the changes of `work` as a part of the current entry. Returns `None`, and changes nothing, if `work` aborts.
+    pub(super) fn change<T>(
+        &mut self,
+        observer: &mut impl KeyChangeObserver,
+        work: impl FnOnce(&mut TransactionOverlay<'_>) -> StepResult<T>,
+    ) -> ReadResult<Option<T>> {
+        let mut overlay = self.overlay();
+        let result = match work(&mut overlay) {
+            Ok(result) => result,
+            Err(TransactionStepFailure::Aborted(_)) => return Ok(None),
+            Err(TransactionStepFailure::TableRead(error)) => return Err(error),
+        };
+
+        let TransactionOverlay { changed, expiries, version, .. } = overlay;
+        if expiries.values().any(Option::is_some) {
+            self.last_ttl_write = self.applied.index;
         }
-
-        Ok(Ok(Transacted::Done { version, number }))
+        self.pairs.write_changes(changed, expiries, version, observer).map(|()| Some(result))
     }
 }
 
@@ -185,7 +226,20 @@ impl<'a> TransactionOverlay<'a> {
     fn new(pairs: &'a PairStore, version: u64, now: LogTime, limits: &'a Limits) -> Self {
         let changed = BTreeMap::new();
         let expiries = BTreeMap::new();
-        Self { pairs, limits, version, now, changed, expiries, stored: 0, examined: 0, number: 0 }
+        let owner = SessionOwner::default();
+        Self {
+            pairs,
+            limits,
+            version,
+            now,
+            owner,
+            changed,
+            expiries,
+            stored: 0,
+            examined: 0,
+            listed: 0,
+            number: 0,
+        }
     }
 
     /// Runs the step at `position` of the transaction.
@@ -233,23 +287,122 @@ impl<'a> TransactionOverlay<'a> {
                 Ok(())
             }
             TransactionWriteStep::Clear { keys } => self.clear(keys),
+            TransactionWriteStep::Perform { .. } if self.listed > KEYS_LISTED_MAX => {
+                Err(AbortReason::TooMany.into())
+            }
+            TransactionWriteStep::Perform { key, value, action } => {
+                self.number = self.perform(**action, (key, position), value)?;
+                Ok(())
+            }
         }
     }
 
+    /// Carries out an action, and returns its result. `step` has its key, and its position in the transaction.
+    fn perform(
+        &mut self,
+        action: Action,
+        step @ (key, _): (&Bytes, usize),
+        value: &Bytes,
+    ) -> StepResult<i64> {
+        Ok(match action {
+            Action::Renew(lease) => self.renew(lease)?.into(),
+            Action::Claim(lease) => self.claim(lease, key, value).map(|()| 0)?,
+            Action::Acquire { lease, permits, if_taken } => {
+                self.acquire(lease, &LockKeys { prefix: key.clone() }, (permits, if_taken), value)?.into()
+            }
+            Action::Release { lease, token } => self.release(lease, token, key)?.cast_signed(),
+            Action::Push { delay_ms, priority, unix_ms } => {
+                self.push(step, value, (delay_ms, priority, unix_ms))?.cast_signed()
+            }
+            Action::Take { lease, attempts_max, unix_ms } => {
+                self.take(lease, key, attempts_max, unix_ms)?.into()
+            }
+            Action::End { job, ending, unix_ms } => self.end_job(step, value, (job, ending, unix_ms))?.into(),
+            Action::Import(import) => {
+                self.number.saturating_add(self.import_job(step, value, import)?.into())
+            }
+        })
+    }
+
+    /// Makes `key` expire at `end`.
+    pub(super) fn set_expiry(&mut self, key: Bytes, end: LogTime) {
+        self.expiries.insert(key, Some(end));
+    }
+
+    /// Returns the expiry time of `key`, taking pending changes into account.
+    pub(super) fn expiry(&self, key: &[u8]) -> ReadResult<Option<LogTime>> {
+        match (self.expiries.get(key), self.changed.get(key)) {
+            (Some(end), _) => Ok(*end),
+            (None, Some(None)) => Ok(None),
+            (None, _) => self.pairs.expiry(key),
+        }
+    }
+
+    /// Returns the version of `key`, or 0 if it is absent, taking pending changes into account.
+    pub(super) fn version_of(&self, key: &[u8]) -> ReadResult<u64> {
+        match self.changed.get(key) {
+            Some(value) => Ok(value.as_ref().map_or(0, |_| self.version)),
+            None => self.pairs.version(key),
+        }
+    }
+
+    /// Returns the first `limit` keys with `prefix` from `start` on, taking pending changes into account.
+    pub(super) fn first_keys(
+        &mut self,
+        prefix: &[u8],
+        start: &Bytes,
+        limit: usize,
+    ) -> ReadResult<Vec<Bytes>> {
+        let mut found = Vec::new();
+        if limit == 0 {
+            return Ok(found);
+        }
+
+        let range = Keys::Range { start: start.clone(), end: first_key_after_prefix(prefix) };
+        self.pairs.for_each_key(&range, None, |key, _| {
+            self.listed += 1;
+            if !self.changed.contains_key(key) {
+                found.push(Bytes::copy_from_slice(key));
+            }
+            found.len() < limit
+        })?;
+        let changed = self.changed.range::<Bytes, _>(start..).take_while(|(key, _)| key.starts_with(prefix));
+        found.extend(changed.filter(|(_, value)| value.is_some()).take(limit).map(|(key, _)| key.clone()));
+
+        found.sort_unstable();
+        found.truncate(limit);
+        Ok(found)
+    }
+
+    /// Stores a pair that an action has derived. Only a forged record can take that beyond the limits.
+    pub(super) fn store_record(&mut self, key: Bytes, value: Bytes) -> StepResult {
+        if self.limits.check_key(&key).and(self.limits.check_value(value.len() as u64)).is_err() {
+            return Err(AbortReason::Outside.into());
+        }
+        self.changed.insert(key, Some(value));
+        Ok(())
+    }
+
+    /// Removes a pair that no later step of the transaction stores without setting its TTL. That saves a lookup.
+    pub(super) fn remove_record(&mut self, key: Bytes) {
+        self.expiries.remove(&key);
+        self.changed.insert(key, None);
+    }
+
     /// Makes `key` expire `ttl_ms` from now, or never if that is `None`.
-    fn set_ttl(&mut self, key: &Bytes, ttl_ms: Option<u64>) {
+    pub(super) fn set_ttl(&mut self, key: &Bytes, ttl_ms: Option<u64>) {
         let expires_at = ttl_ms.map(|ttl| LogTime(self.now.0.saturating_add(ttl)));
         self.expiries.insert(key.clone(), expires_at);
     }
 
     /// Removes `key` and its TTL.
-    fn remove(&mut self, key: Bytes) {
+    pub(super) fn remove(&mut self, key: Bytes) {
         self.expiries.insert(key.clone(), None);
         self.changed.insert(key, None);
     }
 
     /// Returns the value of `key`, taking pending changes into account.
-    fn value(&self, key: &[u8]) -> ReadResult<Option<Cow<'a, [u8]>>> {
+    pub(super) fn value(&self, key: &[u8]) -> ReadResult<Option<Cow<'a, [u8]>>> {
         match self.changed.get(key) {
             Some(changed) => Ok(changed.as_ref().map(|value| value.to_vec().into())),
             None => self.pairs.value(key),
@@ -257,7 +410,7 @@ impl<'a> TransactionOverlay<'a> {
     }
 
     /// Returns whether `key` exists, taking pending changes into account.
-    fn contains_key(&self, key: &[u8]) -> ReadResult<bool> {
+    pub(super) fn contains_key(&self, key: &[u8]) -> ReadResult<bool> {
         match self.changed.get(key) {
             Some(changed) => Ok(changed.is_some()),
             None => Ok(self.pairs.find(key)?.is_some()),
@@ -266,17 +419,18 @@ impl<'a> TransactionOverlay<'a> {
 
     /// Stores a value, unless it is too long. The total of all stored values is limited too, because repeated appends
     /// to one value could copy far more bytes than the transaction holds.
-    fn store(&mut self, key: Bytes, value: Bytes) -> Result<(), TransactionStepFailure> {
-        let length = value.len() as u64;
-        self.stored += length;
-        if self.limits.check_value(length).is_err()
-            || self.stored > self.limits.transaction_stored_bytes_max()
-        {
-            return Err(AbortReason::TooLong.into());
-        }
-
+    pub(super) fn store(&mut self, key: Bytes, value: Bytes) -> Result<(), TransactionStepFailure> {
+        self.count_stored(value.len())?;
         self.changed.insert(key, Some(value));
         Ok(())
+    }
+
+    /// Counts a value of `length` bytes against the limits of [`Self::store`].
+    pub(super) fn count_stored(&mut self, length: usize) -> StepResult {
+        self.stored += length as u64;
+        let fits = self.limits.check_value(length as u64).is_ok()
+            && self.stored <= self.limits.transaction_stored_bytes_max();
+        if fits { Ok(()) } else { Err(AbortReason::TooLong.into()) }
     }
 
     /// Removes a range of keys, and sets the transaction's number to the count of those that existed.

@@ -76,19 +76,15 @@ impl PairStore {
             return Ok(None);
         }
 
-        // Test the conditions. The last one may be a *lease mark*, which is always met. It says that a client keeps
-        // renewing the TTLs that this transaction sets, as for a lock.
-        let mut lease_kind = None;
         let mut wants_permit = false;
         for (position, condition) in transaction.conditions().enumerate() {
             if let Some(current) = self.check_condition(&condition)? {
                 return Ok(Some(Transacted::Unmet { condition: position, current }));
             }
-            lease_kind = condition.lease_kind();
             wants_permit |= condition.wanted_permit().is_some();
         }
 
-        // Only the overlay compares the permits of a lock's contenders.
+        // Only the overlay replays the locks of earlier releases.
         if wants_permit {
             return Ok(None);
         }
@@ -122,11 +118,6 @@ impl PairStore {
             let PlannedStepTtl::Set(ttl_ms) = ttl else { continue };
             let expires_at = ttl_ms.map(|ttl| LogTime(now.0.saturating_add(ttl)));
             self.set_expiry(key, has_existed, expires_at)?;
-            if let Some(expires_at) = expires_at
-                && let Some(kind) = lease_kind
-            {
-                self.mark_leased(kind, key, expires_at);
-            }
         }
 
         Ok(Some(Transacted::Done { version, number }))
@@ -168,7 +159,7 @@ impl PairStore {
                     let ttl = if exists { PlannedStepTtl::Set(ttl_ms) } else { PlannedStepTtl::Kept };
                     (PlannedStepValue::Kept, ttl)
                 }
-                StepKind::Append | StepKind::Clear(_) => return Ok(None),
+                StepKind::Append | StepKind::Clear(_) | StepKind::Perform(_) => return Ok(None),
             };
 
             // A step that would abort the transaction is left to the overlay, which reports the reason.

@@ -107,6 +107,7 @@ impl PrefixableKeys for Transaction {
                 | TransactionWriteStep::Add { key, .. }
                 | TransactionWriteStep::Insert { prefix: key, .. }
                 | TransactionWriteStep::Touch { key, .. }
+                | TransactionWriteStep::Perform { key, .. }
                 | TransactionWriteStep::Replace { key, .. } => key.prepend_prefix(prefix),
                 TransactionWriteStep::Clear { keys } => keys.prepend_prefix(prefix),
             }

@@ -92,3 +92,12 @@ impl<'a> ReadAheadKeys<'a> {
         self.keys
     }
 }
+
+impl StateMachine {
+    /// Brings the blocks into the cache that tell whether the map has leases or old jobs. A new leader that cannot read them at once
+    /// must write an entry to find out. May wait for the disk.
+    pub(crate) fn read_ahead_for_start(&self) {
+        let blocking = self.clone_allowing_blocking_reads();
+        let _met_again_later = (blocking.has_private_leases(false), blocking.has_old_jobs());
+    }
+}

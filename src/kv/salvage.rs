@@ -11,6 +11,8 @@ use super::internal::is_internal;
 use super::layers::ReadResult;
 use super::limits::Limits;
 use super::machine::StateMachine;
+use super::overlay::TransactionOverlay;
+use super::query::history::KeyEffect;
 use super::snapshot::format::NEWEST_SNAPSHOT_FORMAT_VERSION;
 use super::store::pairs::PairStore;
 use super::store::ttl::{Ttls, max_keys_expired_by};
@@ -69,6 +71,14 @@ impl StateMachine {
     /// Returns the expired keys that the entry of `proposal` would remove before its request runs.
     pub(crate) fn keys_expired_by(&self, proposal: &Proposal) -> ReadResult<Vec<Bytes>> {
         self.pairs.expired_keys(self.log_time.max(proposal.at), max_keys_expired_by(&proposal.request))
+    }
+
+    /// Removes all leases with their locks, and builds the queues again, because some of their keys may be lost or outdated.
+    pub(crate) fn mend_leases_and_queues(&mut self) -> ReadResult<()> {
+        let mend = |overlay: &mut TransactionOverlay<'_>| {
+            overlay.remove_all_leases().and_then(|()| overlay.rebuild_queues())
+        };
+        self.change(&mut |_: &[u8], _: KeyEffect<'_>| {}, mend).map(drop)
     }
 
     /// Opens the session `id` at the log time `at` unless the map has it. The entry that opened it is lost.

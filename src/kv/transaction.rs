@@ -24,6 +24,7 @@ use raftmap_process::error::{apply, debug_with_message};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::action::Action;
 use super::command::WriteFingerprint;
 use super::limits::{LimitError, Limits};
 use super::query::scan::Keys;
@@ -224,6 +225,17 @@ pub enum TransactionWriteStep {
         #[serde(with = "octets")]
         value: Bytes,
     },
+    /// Work on a lease, a lock or a job.
+    Perform {
+        /// The claimed key, the contender, the lock or the queue.
+        #[serde(with = "octets")]
+        key: Bytes,
+        /// A value, if the action takes one.
+        #[serde(with = "octets")]
+        value: Bytes,
+        /// What to do.
+        action: Box<Action>,
+    },
 }
 
 /// A transaction with its request id.
@@ -286,6 +298,12 @@ pub enum AbortReason {
     /// The transaction is outside the map's limits. Servers refuse such a transaction before it reaches the log.
     #[error("a key or value is outside the map's limits on length")]
     Outside,
+    /// A step adds to a lease that has expired, and whose property is still being freed. The library repeats such a step.
+    #[error("the lease has expired, and can be used again once its locks and jobs are freed")]
+    LeaseEnding,
+    /// A step imports a job into a queue that has had other jobs, among which this one may have been.
+    #[error("the queue has had other jobs")]
+    QueueUsed,
 }
 
 /// Why a transaction cannot be proposed.
@@ -390,6 +408,7 @@ impl TransactionWriteStep {
                 limits.check_value(value.len() as u64)
             }
             Self::Clear { .. } => Ok(()),
+            Self::Perform { key, value, action } => action.check(key.len(), value.len(), limits),
         }
     }
 
@@ -402,6 +421,7 @@ impl TransactionWriteStep {
             | Self::Add { key, .. }
             | Self::Touch { key, .. }
             | Self::Replace { key, .. }
+            | Self::Perform { key, .. }
             | Self::Insert { prefix: key, .. } => key,
             Self::Clear { keys } => keys.start_key(),
         }
@@ -416,6 +436,7 @@ impl TransactionWriteStep {
             | Self::Insert { prefix: key, value, .. } => key.len() + value.len(),
             Self::Delete { key } | Self::Add { key, .. } | Self::Touch { key, .. } => key.len(),
             Self::Clear { keys } => keys.bounds_length(),
+            Self::Perform { key, value, .. } => key.len() + value.len() + size_of::<Action>(),
         }
     }
 }
@@ -681,7 +702,7 @@ pub(crate) fn add_to_decimal(value: Option<&[u8]>, by: i64) -> Result<i64, Abort
 }
 
 /// Converts a TTL to milliseconds. Rounds up, so that a TTL is never shorter than requested.
-pub(crate) fn ttl_as_millis(ttl: Duration) -> u64 {
+pub fn ttl_as_millis(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 

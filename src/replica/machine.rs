@@ -25,6 +25,7 @@
 //! | disk and memory | `snapshots`, `tables`, `disks`, `process_share` |
 //! | the expiry of keys and sessions | `expiry`, `cluster_time`, `removals`, `overdue` |
 //! | a [private map](crate::replica::machine::private) | `private` |
+//! | the jobs of release 0.9.0 | `old_jobs` |
 //! | giving up leadership | `leaving`, `no_lead` |
 //! | reports to operators | `status`, `members`, `stall`, `descriptors` |
 
@@ -39,6 +40,7 @@ mod inputs;
 mod leaving;
 mod members;
 mod no_lead;
+mod old_jobs;
 mod overdue;
 pub mod pending;
 pub(crate) mod private;
@@ -69,6 +71,7 @@ pub use self::idle::IDLE_SLEEP_TICKS_MAX;
 use self::leaving::ShutdownTimers;
 use self::members::MemberListRequests;
 use self::no_lead::LeaderTransferSchedule;
+use self::old_jobs::JobConversion;
 use self::pending::PendingRequests;
 pub use self::private::PrivateRun;
 use self::private::RunKind;
@@ -180,6 +183,8 @@ pub struct Replica {
     expiry: LogClock,
     /// The pace of the entries that remove expired keys.
     removals: RemovalPace,
+    /// The conversion of the jobs of release 0.9.0.
+    job_conversion: JobConversion,
     /// Whether a client has just been promised its session, whose entry has not gone to the disk yet.
     expects_first_write: bool,
     /// Whether this is a member or a private map, and what only that kind of node keeps.
@@ -341,6 +346,7 @@ impl Replica {
             config,
             expiry,
             removals: RemovalPace::default(),
+            job_conversion: JobConversion::default(),
             expects_first_write: false,
             run: RunKind::Member(None),
             snapshot: SnapshotState::new(latest),

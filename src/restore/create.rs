@@ -28,7 +28,7 @@ use super::recovered::RecoveredState;
 use super::snapshot::fits_in_memory;
 use super::target::{Target, check_target_directory};
 use super::{Found, RestoreError, Restored};
-use crate::kv::{LeaseKind, SnapshotChunks, StateMachine};
+use crate::kv::{SnapshotChunks, StateMachine};
 use crate::migrate;
 use crate::raft::entry::CONFIGURATION;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration, MEMBERS_MAX, Member, Role};
@@ -156,14 +156,6 @@ impl<F: Fs> Found<F> {
             record.stage = RestoreStage::Serve;
         }
         store_records(&files, record, dir)?;
-
-        // The first open as a private map removes the leased keys, such as locks, whose holders never open this map.
-        match &in_file {
-            Some(file) => files.store_leased_keys_at(LeaseKind::Private, index, file.leased.iter().cloned()),
-            None => {
-                files.store_leased_keys_at(LeaseKind::Private, index, map.leased_keys(LeaseKind::Private))
-            }
-        }
 
         // The first open counts the time since the sources' last entry towards the TTLs.
         if let Some(offset_ms) = clock_offset_ms {

@@ -5,7 +5,7 @@ use raftmap_storage::table::SalvagedTable;
 use raftmap_storage::types::Position;
 
 use super::RestoreError;
-use crate::kv::{ContentSalvage, LeasedKeyExpiry, SalvagedRecord, StateMachine};
+use crate::kv::{ContentSalvage, SalvagedRecord, StateMachine};
 
 /// What is left of a data directory's newest snapshot, whose file or tables are damaged or missing.
 pub(super) struct DamagedSnapshot {
@@ -15,8 +15,6 @@ pub(super) struct DamagedSnapshot {
     /// What is left of a damaged file that has pairs.
     pub(super) content: Option<DamagedContent>,
     pub(super) tables: Vec<SalvagedTable>,
-    /// The leased keys that the data directory lists.
-    pub(super) leased: Vec<LeasedKeyExpiry>,
 }
 
 impl DamagedSnapshot {

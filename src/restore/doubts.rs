@@ -10,7 +10,7 @@
 //! | is in a mended entry | doubtful |
 //! | is of a session that began before a lost entry or snapshot, and so may be a retry | doubtful |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bytes::Bytes;
@@ -18,8 +18,9 @@ use raftmap_storage::table::{DiskWaitPolicy, Table, TableCursor, TablePart, next
 use raftmap_storage::types::{Index, Position};
 
 use crate::kv::{
-    ApplyOutcome, Command, Condition, Direction, InternalSpace, Keys, PAIRS_COUNTED_OR_CLEARED_MAX, Proposal,
-    ReadResult, Request, Scan, StateMachine, Transacted, TransactionWriteStep, is_internal,
+    ApplyOutcome, Command, Condition, Direction, InternalSpace, Keys, OldQueuePart,
+    PAIRS_COUNTED_OR_CLEARED_MAX, Pair, Proposal, QueueKeys, ReadResult, Request, Scan, StateMachine,
+    Transacted, TransactionWriteStep, is_internal, is_of_lease_lock_or_job,
 };
 
 /// Keys that damage has made uncertain. See [`Found::losses`](super::Found::losses).
@@ -56,6 +57,8 @@ pub enum Loss {
     Ttls,
     /// This key may have an outdated or wrong value or TTL, may have been deleted, or may be missing.
     Key(Bytes),
+    /// The work queue with this name may have lost jobs, or may have finished ones again.
+    Queue(Bytes),
     /// Pairs in this range may be missing. A pair that is there is certain, unless another loss names its key.
     #[non_exhaustive]
     Keys {
@@ -74,6 +77,9 @@ impl fmt::Display for Loss {
                 "the time since the last write is unknown, so any key with a TTL may have expired",
             ),
             Self::Key(key) => write!(f, "the key \"{}\" may be outdated or missing", key.escape_ascii()),
+            Self::Queue(name) => {
+                write!(f, "the queue \"{}\" may have lost jobs, or repeat some", name.escape_ascii())
+            }
             Self::Keys { from, below: None } if from.is_empty() => f.write_str("any key may be missing"),
             Self::Keys { from, below: None } => {
                 write!(f, "keys from \"{}\" on may be missing", from.escape_ascii())
@@ -112,6 +118,8 @@ pub(super) struct Doubts {
     salvaged: Option<Table>,
     /// The keys whose certainty a later write has changed, and whether each is certain now.
     written: BTreeMap<Bytes, bool>,
+    /// The names of the queues whose jobs are in doubt.
+    queues: BTreeSet<Bytes>,
     /// The lowest log index whose write may be behind the doubts above.
     first_lost: Option<Index>,
     /// Whether the replay has gone past lost entries, which may have written any key.
@@ -127,6 +135,8 @@ struct Footprint<'a> {
     counted: Vec<&'a Keys>,
     cleared: Vec<&'a Keys>,
     written: Vec<Bytes>,
+    /// Whether the write depends on leases, locks or jobs.
+    uses_leases: bool,
 }
 
 impl Doubts {
@@ -219,12 +229,45 @@ impl Doubts {
             }
         }
 
+        if footprint.uses_leases && self.has_doubts_about_leases()? {
+            return Ok(true);
+        }
         for range in footprint.counted.iter().chain(&footprint.cleared) {
             if self.has_doubts_in(range)? {
                 return Ok(true);
             }
         }
         Ok(false)
+    }
+
+    /// Returns whether a lease, a lock or a job is in doubt. Any of them may decide what becomes of the others.
+    fn has_doubts_about_leases(&self) -> ReadResult<bool> {
+        let mut spaces = InternalSpace::OF_ACTIONS.iter();
+        spaces.try_fold(false, |has, space| Ok(has || self.has_doubts_in(&Keys::Prefix(space.key(b"")))?))
+    }
+
+    /// Makes the leases and the queues of the replayed `map` whole again if they are in doubt, and notes the queues concerned.
+    pub(super) fn mend_leases_and_queues(&mut self, map: &mut StateMachine) -> ReadResult<()> {
+        if !self.has_doubts_about_leases()? {
+            return Ok(());
+        }
+
+        // Visit the first key of each queue.
+        let space = Keys::Prefix(InternalSpace::Jobs.key(b""));
+        let mut rest = Some(Bytes::copy_from_slice(space.start_key()));
+        while let Some(start) = rest.take() {
+            let first = Scan { keys: Keys::Range { start, end: space.end_key() }, after: None, limit: 1 };
+            let Some(Pair { key, .. }) = map.scan(&first)?.pairs.pop() else { break };
+            rest = Some(next_possible_key(&key));
+            if let Some((queue, _)) = QueueKeys::parse(&key) {
+                let keys = Keys::Prefix(queue.head.clone());
+                if self.has_doubts_in(&keys)? {
+                    self.queues.insert(Bytes::copy_from_slice(queue.name()));
+                }
+                rest = keys.end_key();
+            }
+        }
+        map.mend_leases_and_queues()
     }
 
     /// Adds the keys in `range` to `keys`. Stops at so many certain keys that no transaction can have cleared them.
@@ -324,8 +367,20 @@ impl Doubts {
             self.written.iter().filter(|(_, is_certain)| !**is_certain).map(|(key, _)| Ok(key.clone()));
 
         let all = ranges.map(Ok).chain(salvaged.chain(written).map(|key| key.map(Loss::Key)));
-        let is_hidden = |key: &Bytes| is_internal(key) && InternalSpace::Queues.name_in(key).is_none();
-        Box::new(all.filter(move |loss| !matches!(loss, Ok(Loss::Key(key)) if is_hidden(key))))
+        // Of the library's own keys, only the queues concern the user. Each is named once.
+        let mut named = BTreeSet::new();
+        let queues = self.queues.iter().cloned().map(|name| Ok(Loss::Queue(name)));
+        Box::new(all.chain(queues).filter_map(move |loss| {
+            let name = match loss {
+                Ok(Loss::Queue(name)) => name,
+                Ok(Loss::Key(key)) if is_internal(&key) => match QueueKeys::parse(&key) {
+                    Some((queue, _)) => Bytes::copy_from_slice(queue.name()),
+                    None => key.slice_ref(OldQueuePart::parse(&key)?.0),
+                },
+                other => return Some(other),
+            };
+            named.insert(name.clone()).then_some(Ok(Loss::Queue(name)))
+        }))
     }
 }
 
@@ -339,7 +394,9 @@ impl<'a> Footprint<'a> {
             | Request::Tick
             | Request::ShortTick { .. }
             | Request::Cancel { .. }
-            | Request::Resume { .. } => {}
+            | Request::Resume { .. }
+            | Request::EndPrivateLeases { .. }
+            | Request::ConvertJobs => {}
             Request::Write { write, .. } => match &write.command {
                 Command::Put { key, .. } | Command::Delete { key } => footprint.written.push(key.clone()),
                 Command::Append { key, .. } | Command::CompareAndPut { key, .. } => footprint.update(key),
@@ -357,6 +414,7 @@ impl<'a> Footprint<'a> {
     fn add_condition(&mut self, condition: &'a Condition) {
         match condition {
             Condition::At { key, .. } | Condition::Present { key } | Condition::Holds { key, .. } => {
+                self.uses_leases |= is_of_lease_lock_or_job(key);
                 self.read.push(key)
             }
             Condition::Count { keys, .. } => self.counted.push(keys),
@@ -376,6 +434,11 @@ impl<'a> Footprint<'a> {
             | TransactionWriteStep::Touch { key, .. } => self.update(key),
             // A range with too many pairs aborts the whole transaction, so the step also reads it.
             TransactionWriteStep::Clear { keys } => self.cleared.push(keys),
+            // The key stands for all that the action changes.
+            TransactionWriteStep::Perform { key, .. } => {
+                self.uses_leases = true;
+                self.written.push(key.clone());
+            }
         }
     }
 

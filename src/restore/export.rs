@@ -31,6 +31,8 @@ pub enum ExportedItem<'a> {
     },
     /// A key whose pair may be missing from the export.
     LostKey(&'a [u8]),
+    /// The name of a work queue whose jobs may be missing from the export.
+    LostJobs(&'a [u8]),
     /// A range of keys whose pairs may be missing from the export. A pair that is exported from within the range is
     /// still certain.
     #[non_exhaustive]
@@ -49,6 +51,7 @@ impl ExportedItem<'_> {
             Self::Pair { key, .. } | Self::LostKey(key) => {
                 key.starts_with(prefix) && is_internal(key) == is_internal(prefix)
             }
+            Self::LostJobs(name) => name.starts_with(prefix),
             Self::LostKeys { from, below } => {
                 below.is_none_or(|below| prefix < below) && (from <= prefix || from.starts_with(prefix))
             }
@@ -182,6 +185,7 @@ impl Found {
                 Loss::Keys { from, below } => visit(ExportedItem::LostKeys { from, below: below.as_deref() }),
                 Loss::Key(key) if state.doubts.is_in_reported_range(key) => Ok(()),
                 Loss::Key(key) => visit(ExportedItem::LostKey(key)),
+                Loss::Queue(name) => visit(ExportedItem::LostJobs(name)),
             };
             if visited.is_err() {
                 return Ok(visited);

@@ -21,7 +21,7 @@ use raftmap_storage::table::TableRecord;
 
 use super::RestoreError;
 use super::snapshot::SourceSnapshot;
-use crate::kv::{LeasedKeyExpiry, SnapshotWithoutPairs, StateMachine};
+use crate::kv::{SnapshotWithoutPairs, StateMachine};
 
 /// A snapshot whose pairs stay in its file.
 pub(super) struct FileBackedSnapshot {
@@ -29,20 +29,14 @@ pub(super) struct FileBackedSnapshot {
     reader: SnapshotFileReader,
     /// The snapshot's map without its pairs.
     outline: SnapshotWithoutPairs,
-    /// The keys that the leases of a private map held, which a map without pairs cannot record.
-    pub(super) leased: Vec<LeasedKeyExpiry>,
     /// The same snapshot, for callers that need lookups. The first lookup copies the pairs to a temporary
     /// [table](crate::replica::tables), which is why this needs a lock.
     snapshot: Mutex<SourceSnapshot>,
 }
 
 impl FileBackedSnapshot {
-    pub(super) fn new(
-        snapshot: SourceSnapshot,
-        outline: SnapshotWithoutPairs,
-        leased: Vec<LeasedKeyExpiry>,
-    ) -> Self {
-        Self { reader: snapshot.reader.clone(), outline, leased, snapshot: snapshot.into() }
+    pub(super) fn new(snapshot: SourceSnapshot, outline: SnapshotWithoutPairs) -> Self {
+        Self { reader: snapshot.reader.clone(), outline, snapshot: snapshot.into() }
     }
 
     /// Returns the whole map, which can be scanned. The first call copies the pairs to a temporary table.

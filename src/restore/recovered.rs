@@ -35,7 +35,7 @@ use super::evidence::{RestoreSourceFacts, logged_configurations};
 use super::in_file::FileBackedSnapshot;
 use super::lineage::RestoreSourceComparison;
 use super::salvage::{self, Salvaged};
-use super::snapshot::SourceReadOptions;
+use super::snapshot::{SourceReadOptions, table_read_error};
 use super::source::{self, OpenedSource, more_up_to_date, up_to_date_rank};
 use super::start::{StartingState, start_without_first_entries, starting_state_for_replay};
 use super::{RestoreError, Source, canonical_path};
@@ -45,8 +45,7 @@ use crate::raft::entry::first_index;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::replica::wall_clock::time_since;
 use crate::restore::progress::ProgressReporter;
-use crate::server::io::private_files::wall_clock_ms;
-use crate::server::io::snapshot::lease_marks::LeaseMarks;
+use crate::server::io::private_files::unix_ms;
 
 /// The state that was recovered from the sources, ready to be restored or exported.
 pub(super) struct RecoveredState<F: Fs> {
@@ -87,7 +86,7 @@ pub(super) struct RecoveredState<F: Fs> {
 impl<F: Fs> RecoveredState<F> {
     /// Returns the time that has passed since the map's last entry, or zero if that is unknown.
     pub(super) fn age(&self) -> Duration {
-        time_since(self.map.log_time(), self.clock_offset_ms, wall_clock_ms())
+        time_since(self.map.log_time(), self.clock_offset_ms, unix_ms())
     }
 
     /// Releases the locks on the sources, so that nodes can start from them. The state stays readable, because it is in
@@ -170,6 +169,7 @@ fn merge_restore_sources<F: Fs>(
 
     state.replay_past_gaps(&mut used)?;
     state.adopt_later_bans(&used);
+    state.doubts.mend_leases_and_queues(&mut state.map).map_err(table_read_error)?;
 
     state.cluster_id = state.configuration.cluster_id().or(comparison.cluster_id());
 
@@ -373,7 +373,7 @@ impl<F: Fs> RecoveredState<F> {
             && up_to_date_rank(position) > up_to_date_rank(self.map.applied())
         {
             // The header of a backup has marks among its revoked keys.
-            LeaseMarks::take_from(&mut newest);
+            crate::migrate::lease_marks::remove_from(&mut newest);
             self.configuration.revoked = newest.revoked;
             self.configuration.closed = newest.closed;
         }

@@ -162,7 +162,7 @@ fn state_of(map: &StateMachine, key: &[u8]) -> (Option<Versioned>, Option<Durati
 fn names(loss: &Loss, key: &Bytes, is_present: bool) -> bool {
     match loss {
         Loss::Entry(_) => true,
-        Loss::Ttls => false,
+        Loss::Ttls | Loss::Queue(_) => false,
         Loss::Key(named) => named == key,
         Loss::Keys { from, below } => {
             !is_present && from <= key && below.as_ref().is_none_or(|below| key < below)

@@ -25,21 +25,18 @@
 
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::UnnamedFileFs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
-use raftmap_storage::table::{BlockCache, Table, TableDir, TableError, TablePart, TableRecord};
+use raftmap_storage::table::{BlockCache, Table, TableDir, TableError};
 use raftmap_storage::types::{DiskId, Position};
 
 use super::RestoreError;
-use crate::kv::{LeasedKeyExpiry, LogTime, SnapshotDecoder, SnapshotWithoutPairs, StateMachine};
+use crate::kv::{SnapshotDecoder, SnapshotWithoutPairs, StateMachine};
 use crate::replica::tables::sizes::TableSizeLimits;
 use crate::restore::input::SourceError;
 use crate::restore::progress::{ProgressReporter, Step};
 use crate::server::io::memory;
-use crate::server::io::private_files::read_leased_keys;
-use crate::server::io::snapshot::lease_marks::LeaseMarks;
 use crate::server::io::snapshot::load::{self, SnapshotLoadError};
 use crate::server::io::snapshot::tables::{self, TableConverter};
 
@@ -95,8 +92,6 @@ pub(super) struct SourceSnapshot {
     /// The path of the source that the snapshot belongs to, for error messages.
     pub(super) source: PathBuf,
     pairs: SnapshotPairStorage,
-    /// The leased keys that the snapshot's data directory lists. Empty for a backup.
-    leased: Vec<LeasedKeyExpiry>,
     progress: ProgressReporter,
 }
 
@@ -130,13 +125,7 @@ impl SourceSnapshot {
         } else {
             SnapshotPairStorage::Large
         };
-        Ok(Self {
-            reader,
-            source: source.into(),
-            pairs,
-            leased: Vec::new(),
-            progress: options.progress.clone(),
-        })
+        Ok(Self { reader, source: source.into(), pairs, progress: options.progress.clone() })
     }
 
     /// Wraps a snapshot file in the data directory `dir`. `disk` is the directory's id, or `None` if damage has
@@ -148,9 +137,8 @@ impl SourceSnapshot {
         disk: Option<DiskId>,
         options: &SourceReadOptions,
     ) -> Result<Self, RestoreError> {
-        let leased = leased_keys_of(fs, dir, disk, reader.id().position);
         if !tables::snapshot_needs_tables(&reader).map_err(RestoreError::Snapshot)? {
-            return Ok(Self { leased, ..Self::from_backup(reader, dir, options)? });
+            return Self::from_backup(reader, dir, options);
         }
 
         let tables = table_dir(fs, dir, disk).open_snapshot_tables(reader.id().position.index.0);
@@ -161,7 +149,6 @@ impl SourceSnapshot {
             reader,
             source: dir.into(),
             pairs: SnapshotPairStorage::InTables(tables),
-            leased,
             progress: options.progress.clone(),
         })
     }
@@ -185,28 +172,6 @@ impl SourceSnapshot {
         let Ok(outline) = decoder.finish_without_pairs() else { return Ok(None) };
         let has_right_position = outline.to_map().applied() == self.position();
         Ok(has_right_position.then_some(outline))
-    }
-
-    /// Returns the keys that the leases of a private map held, such as locks. `marks` are those of the snapshot's header.
-    /// If there are any, the whole snapshot is read to find their keys.
-    pub(super) fn leased_keys(&self, marks: &LeaseMarks) -> Result<Vec<LeasedKeyExpiry>, RestoreError> {
-        let mut leased = self.leased.clone();
-        if marks.is_empty() {
-            return Ok(leased);
-        }
-
-        let mut collect = |record: TableRecord<'_>| {
-            if record.part == TablePart::Expiries
-                && let Ok(end) = record.value.try_into().map(u64::from_le_bytes).map(LogTime)
-                && marks.contains(record.key, end)
-            {
-                leased.push((Bytes::copy_from_slice(record.key), end));
-            }
-        };
-        let mut decoder = SnapshotDecoder::without_keeping_ttls();
-        self.read(|chunk| _ = decoder.feed_and_pass_pairs(chunk, &mut collect))
-            .map_err(RestoreError::Snapshot)?;
-        Ok(leased)
     }
 
     /// Passes the snapshot's content to `feed` in chunks, and reports the progress.
@@ -296,16 +261,6 @@ pub(super) fn scratch_error(path: &Path, error: SnapshotError) -> RestoreError {
         }
         error => RestoreError::Snapshot(error),
     }
-}
-
-/// Returns the leased keys that the data directory `dir` lists for its snapshot at `position`.
-pub(super) fn leased_keys_of<F: Fs>(
-    fs: &F,
-    dir: &Path,
-    disk: Option<DiskId>,
-    position: Position,
-) -> Vec<LeasedKeyExpiry> {
-    disk.and_then(|disk| read_leased_keys(fs, dir, disk, position.index)).unwrap_or_default()
 }
 
 /// Opens the tables' directory of a source. Tables carry the id of their data directory, and `disk` is that id if it is

@@ -29,7 +29,7 @@ use raftmap_storage::{SalvagedLog, salvage};
 
 use super::RestoreError;
 use super::damaged::{DamagedContent, DamagedSnapshot};
-use super::snapshot::{SourceReadOptions, SourceSnapshot, leased_keys_of, table_dir, table_read_error};
+use super::snapshot::{SourceReadOptions, SourceSnapshot, table_dir, table_read_error};
 use crate::kv::{self, Limits, MultiWriteSpan, Proposal, ReadResult, StateMachine};
 use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION, EntryKind};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
@@ -258,8 +258,7 @@ impl<F: Fs> OpenedSource<F> {
         let content = damaged_file.map_or(Ok(None), |file| DamagedContent::survey(file, position.index.0))?;
 
         if !tables.is_empty() || content.is_some() {
-            let leased = leased_keys_of(fs, &self.path, disk, position);
-            self.damaged = Some(DamagedSnapshot { position, file, content, tables, leased });
+            self.damaged = Some(DamagedSnapshot { position, file, content, tables });
         }
         Ok(())
     }

@@ -9,10 +9,9 @@ use super::doubts::Doubts;
 use super::in_file::FileBackedSnapshot;
 use super::snapshot::SourceSnapshot;
 use super::source::{OpenedSource, up_to_date_rank};
-use crate::kv::{LeaseKind, Limits, LogTime, StateMachine};
+use crate::kv::{Limits, LogTime, StateMachine};
 use crate::raft::membership::configuration::Configuration;
 use crate::server::io::snapshot::fields::SnapshotFields;
-use crate::server::io::snapshot::lease_marks::LeaseMarks;
 use crate::server::io::snapshot::load;
 
 /// The state from which the replay starts. The fields mean the same as in `RecoveredState`.
@@ -52,20 +51,14 @@ pub(super) fn starting_state_for_replay<F: Fs>(
         };
 
         // A snapshot that cannot be decoded is skipped in favour of an older snapshot.
-        if let (Some(mut map), Ok(mut configuration)) =
-            (map, load::read_snapshot_configuration(&snapshot.reader))
+        if let (Some(map), Ok(mut configuration)) = (map, load::read_snapshot_configuration(&snapshot.reader))
         {
             let fields =
                 SnapshotFields::decode(snapshot.reader.fields(), &mut configuration, &snapshot.source)
                     .map_err(RestoreError::Snapshot)?;
+            crate::migrate::lease_marks::remove_from(&mut configuration);
 
-            // The replay keeps track of the leased keys from here on.
-            let leased = snapshot.leased_keys(&LeaseMarks::take_from(&mut configuration))?;
-            for key in &leased {
-                map.restore_leased_key(LeaseKind::Private, key);
-            }
-
-            let in_file = outline.map(|outline| FileBackedSnapshot::new(snapshot.clone(), outline, leased));
+            let in_file = outline.map(|outline| FileBackedSnapshot::new(snapshot.clone(), outline));
             let cluster = snapshot.reader.header().cluster;
             return Ok(Some(StartingState {
                 cluster,

@@ -490,14 +490,15 @@ fn watch_and_ttl_messages_have_their_golden_bytes() {
         after: 7,
         through: MirrorLoadProgress::Key("q".into()),
         wait_ms: 9,
+        awaits_job: true,
     };
     check_request(
         RequestBody::Read(Query::Entry { watch: watch.clone().into(), skip: 3 }),
-        "050305000170070101710903",
+        "05030500017007010171090103",
     );
     check_request(
         RequestBody::ReadAt { at_least: Index(6), query: Query::WatchRequest(watch.into()) },
-        "050d06040001700701017109",
+        "050d0604000170070101710901",
     );
     let changed = |value, expired| KeyChange { index: 8, key: "k".into(), value, expired };
     let changes = vec![changed(Some("v".into()), false), changed(None, true)];

@@ -83,6 +83,8 @@ pub enum QuotaSource {
         #[serde(skip)]
         others: [u64; NAMED_MEMBERS_MAX - 1],
     },
+    /// The part of the quota that a long work queue leaves to other writes. This source appears only in the error of a push.
+    Backlog,
 }
 
 /// The most members that a refusal for disk space names. That many are a quorum of five voters.
@@ -107,7 +109,7 @@ impl QuotaSource {
     /// Returns the source as three gauges for monitoring, each as a name and a value.
     pub(crate) fn counters(self) -> [(&'static str, u64); 3] {
         let (id, memory, space) = match self {
-            Self::Setting | Self::Ttls | Self::Merge { .. } => (0, 0, 0),
+            Self::Setting | Self::Ttls | Self::Backlog | Self::Merge { .. } => (0, 0, 0),
             Self::Disk { id, space } => (id.unwrap_or(0), 0, space),
             Self::Member { id, memory } => (id, memory, 0),
             Self::Process { memory } => (0, memory, 0),
@@ -131,6 +133,7 @@ impl fmt::Display for QuotaSource {
                 others.iter().filter(|id| **id != 0).try_for_each(|id| write!(f, " and node {id}"))
             }
             Self::Merge { id: None, .. } => f.write_str("the free space on the disk"),
+            Self::Backlog => f.write_str("the room that a long queue leaves to other writes"),
             Self::Ttls => f.write_str("the memory for TTLs"),
             Self::Member { id, memory } => write!(f, "the memory of node {id} ({} MiB)", memory / MIB),
             Self::Process { memory } => write!(f, "the memory that the map may use ({} MiB)", memory / MIB),

@@ -19,9 +19,9 @@ async fn delete_all_removes_keys_of_any_length() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_key_too_long_to_be_renewed_is_not_stored() {
+async fn a_key_too_long_for_its_lease_to_list_is_not_stored() {
     let nodes = start_node_with_small_limits().await;
-    let (map, half) = (&nodes[1], "k".repeat(1_500));
+    let (map, half) = (&nodes[1], "k".repeat(2_040));
     let within = map.within(&half);
     let lease = within.lease(DEADLINE).await.unwrap();
     let refusals = [lease.lock(&half).await.map(drop), within.register(&half, "v", DEADLINE).await.map(drop)];

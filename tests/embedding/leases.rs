@@ -149,31 +149,27 @@ fn a_lock_whose_key_is_deleted_is_no_longer_held_long_before_its_renewal() {
     let mut claim = lease.claim("shard", "loading").unwrap().unwrap();
     claim.set_value("serving").unwrap();
     let locks = [lease.lock("job").unwrap(), lease.permit("pool", 2).unwrap(), claim];
-    let kept = map.lease(HOUR).unwrap().lock("other").unwrap();
+    let kept = lease.lock("other").unwrap();
 
     map.delete_all(Keys::prefix("app/")).unwrap();
-    map.block_on(expire_locks(map.within("app/").clerk()));
+    for lock in ["app/job/", "app/pool/"] {
+        map.block_on(support::lock_keys(map.clerk()).delete_all(Keys::prefix(lock))).unwrap();
+    }
     for lock in &locks {
         eventually_blocking("the loss", || !lock.is_held() && lock.valid_for().is_zero());
     }
     assert!(kept.is_held());
 }
 
-#[tokio::test]
-async fn a_lease_watches_a_bounded_number_of_locks_and_the_others_in_turn() {
-    let map = Node::temporary().await.unwrap();
-    let lease = map.lease(HOUR).await.unwrap();
-    let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
-    let before = tasks();
-    let mut claims = Vec::new();
-    for number in 0..70 {
-        claims.push(lease.claim(format!("shard/{number}"), "").await.unwrap().unwrap());
-    }
-    eventually("64 watches", async || tasks() == before + 64).await;
+#[test]
+fn a_lease_with_more_locks_than_watches_notices_all_losses_in_turn() {
+    let map = Map::temporary().unwrap();
+    let lease = map.lease(HOUR).unwrap();
+    let claims =
+        Vec::from_iter((0..70).map(|number| lease.claim(format!("shard/{number}"), "").unwrap().unwrap()));
 
-    map.delete_all(Keys::all()).await.unwrap();
-    eventually("all losses", async || !claims.iter().any(raftmap::Lock::is_held)).await;
-    eventually("the end of the watches", async || tasks() <= before).await;
+    map.delete_all(Keys::all()).unwrap();
+    eventually_blocking("all losses", || !claims.iter().any(|claim| claim.is_held()));
 }
 
 #[test]
@@ -263,5 +259,14 @@ async fn each_release_of_a_semaphore_admits_exactly_the_next_waiter() {
         let next = support::within_deadline(contenders.join_next()).await.unwrap().unwrap();
         assert!(latest < Some(next.token()));
         held.push(next);
+    }
+}
+
+#[test]
+fn a_lock_under_a_prefix_is_the_lock_with_the_whole_name() {
+    let map = Map::temporary().unwrap();
+    for prefix in ["app/", "0000/", "~x/", "a/00"] {
+        let _held = map.within(prefix).lease(HOUR).unwrap().lock("00job").unwrap();
+        assert!(map.lease(HOUR).unwrap().try_lock(format!("{prefix}00job")).unwrap().is_none(), "{prefix}");
     }
 }

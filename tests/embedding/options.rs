@@ -59,7 +59,12 @@ fn locks_semaphores_elections_and_claims_work_beyond_the_quota() {
 fn a_map_moves_to_tables_early_under_a_limit_on_address_space() {
     use rustix::process::{Resource, Rlimit, setrlimit};
     crate::child::run_in_own_process(|dir| {
-        setrlimit(Resource::As, Rlimit { current: Some(600 << 20), maximum: None }).unwrap();
+        // What the threads leave of the limit must not depend on the size of this program.
+        let status = std::fs::read_to_string("/proc/self/status").unwrap();
+        let kib: u64 =
+            status.split("VmSize:").nth(1).unwrap().split_whitespace().next().unwrap().parse().unwrap();
+        let limit = kib * 1024 + (440 << 20);
+        setrlimit(Resource::As, Rlimit { current: Some(limit), maximum: None }).unwrap();
         let map = Map::open(dir).unwrap().with_deadline(DEADLINE);
         let has_table = || {
             std::fs::read_dir(dir)

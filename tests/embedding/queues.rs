@@ -25,7 +25,8 @@ fn jobs_come_in_order_on_every_kind_of_map_and_no_call_on_keys_reaches_them() {
         }
         assert_eq!((map.len().unwrap(), map.delete_all(Keys::all()).unwrap()), (0, 0));
 
-        drop(queue.take().unwrap());
+        queue.take().unwrap().release().unwrap();
+        queue.take().unwrap().retry_after(Duration::ZERO).unwrap();
         for (value, attempts) in [("one", 2), ("two", 1)] {
             let job = queue.take_timeout(Duration::ZERO).unwrap().unwrap();
             assert_eq!((&job.value()[..], job.attempts(), job.is_held()), (value.as_bytes(), attempts, true));
@@ -144,72 +145,129 @@ async fn idle_workers_write_nothing_and_a_job_costs_three_writes_however_many_wa
 }
 
 #[test]
-fn a_job_of_the_wrong_type_is_set_aside_and_holds_up_no_other() {
+fn a_job_of_the_wrong_type_uses_no_attempt_and_holds_up_no_other() {
     let map = Map::temporary().unwrap();
-    let typed = map.queue("jobs").typed::<f64>().with_attempts(1);
+    let raw = map.queue("jobs").with_attempts(1);
+    let typed = raw.clone().typed::<f64>();
     typed.push(&f64::NAN).unwrap_err();
-    map.queue("jobs").push("no number").unwrap();
+    raw.push("no number").unwrap();
     typed.push(&1.5).unwrap();
 
-    let error = typed.take().unwrap_err().to_string();
-    assert!(error.contains("does not fit the queue's type"), "{error}");
+    let error = typed.take().unwrap_err();
+    assert!(matches!(&error, Error::BadJob { queue, .. } if queue == "jobs"), "{error}");
     let job = typed.take().unwrap();
     assert_eq!(job.value().to_string(), "1.5");
-    support::eventually_blocking("the job is set aside", || {
-        typed.take_timeout(Duration::ZERO).unwrap().is_none() && typed.counts().unwrap().failed == 1
-    });
+
+    let other = raw.take_timeout(DEADLINE).unwrap().unwrap();
+    assert_eq!((&other.value()[..], other.attempts()), (&b"no number"[..], 1));
+    other.fail("é".repeat(1_000)).unwrap();
     let failed = typed.failed(1).unwrap().remove(0);
-    assert!(failed.value().is_err() && failed.bytes() == "no number");
+    assert!(failed.value().is_err() && failed.bytes() == "no number" && failed.reason() == "é".repeat(512));
 }
 
 #[test]
-fn a_full_map_refuses_a_push_but_its_jobs_are_still_taken_retried_and_finished() {
+fn a_worker_ends_a_job_and_takes_the_next_with_one_write() {
+    let map = Map::temporary().unwrap();
+    let queue = map.queue("jobs").with_ttl(HOUR);
+    (0..50).for_each(|number| queue.push(number.to_string()).unwrap());
+
+    let (mut next, mut done, before) = (Some(queue.take().unwrap()), 0, map.put("mark", "").unwrap());
+    while let Some(job) = next {
+        assert_eq!(job.value(), &done.to_string());
+        (next, done) = (job.done_and_take().unwrap(), done + 1);
+    }
+    assert!(done == 50 && map.put("mark", "").unwrap() - before < 50 + 20);
+
+    ["lost", "next"].into_iter().for_each(|value| queue.push(value).unwrap());
+    let lost = queue.take().unwrap();
+    map.block_on(support::expire_holds(map.clerk()));
+    assert!(matches!(lost.done_and_take(), Err(Error::JobLost)));
+    assert_eq!(queue.counts().unwrap().waiting, 2);
+}
+
+#[test]
+fn a_close_releases_its_jobs_without_an_attempt_unless_they_may_run_only_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open(dir.path()).unwrap();
+    let _jobs = [2, 1].map(|attempts| {
+        map.queue("jobs").push(attempts.to_string()).unwrap();
+        map.queue("jobs").with_attempts(attempts).take().unwrap()
+    });
+    map.close().unwrap();
+
+    let queue = Map::open(dir.path()).unwrap().queue("jobs");
+    let job = queue.take_timeout(Duration::ZERO).unwrap().unwrap();
+    assert_eq!((&job.value()[..], job.attempts()), (&b"2"[..], 1));
+    assert_eq!(queue.failed(9).unwrap()[0].reason(), "its worker has stopped");
+}
+
+#[test]
+fn a_job_of_the_largest_size_can_be_retried_failed_and_pushed_again() {
+    let map = Map::temporary().unwrap();
+    let (queue, value) = (map.queue("jobs"), vec![7; map.limits().unwrap().value_bytes as usize]);
+    queue.push(&value).unwrap();
+    queue.take().unwrap().retry_after(Duration::from_millis(1)).unwrap();
+    queue.take().unwrap().fail("too large").unwrap();
+    assert!(queue.failed(1).unwrap()[0].push_again().unwrap());
+    assert!(queue.take().unwrap().value() == &value);
+}
+
+#[test]
+fn a_full_map_refuses_a_push_but_its_jobs_are_still_taken_retried_failed_and_finished() {
     let map = Map::temporary().unwrap();
     map.set_quota(Some(256 << 10)).unwrap();
-    let queue = map.queue("jobs").with_ttl(HOUR).with_attempts(2);
-    let mut pushed = 0;
-    for bytes in [64 << 10, 16, 0] {
-        pushed +=
-            std::iter::repeat_with(|| queue.push(vec![0; bytes])).take_while(Result::is_ok).count() as u64;
-    }
-    assert!(matches!(queue.push(""), Err(Error::QuotaExceeded { .. })));
+    let queue = map.queue("jobs").with_ttl(HOUR);
+    let pushed = std::iter::repeat_with(|| queue.push("job")).take_while(Result::is_ok).count() as u64;
+    assert!(matches!(queue.push("job"), Err(Error::QuotaExceeded { .. })));
 
-    // Each delayed retry stores a little more, until they are refused. The jobs must still be taken then.
-    queue.take().unwrap().retry().unwrap();
-    queue.take().unwrap().retry().unwrap();
-    let postponed =
-        std::iter::repeat_with(|| queue.take().unwrap().retry_after(HOUR)).take_while(Result::is_ok).count();
-    assert!(postponed > 0);
-    while let Some(job) = queue.take_timeout(Duration::ZERO).unwrap() {
-        job.done().unwrap();
+    // The backlog has left room for other writes.
+    assert!((0..).take_while(|key: &u32| map.put(key.to_string(), [0; 100]).is_ok()).count() > 100);
+
+    for number in 0..pushed {
+        let job = queue.take_timeout(Duration::ZERO).unwrap().unwrap();
+        match number {
+            _ if number + 1 == pushed => job.done().unwrap(),
+            _ if number % 2 == 0 => job.retry_after(HOUR).unwrap(),
+            _ => job.fail("x".repeat(1_000)).unwrap(),
+        }
     }
     let counts = queue.counts().unwrap();
-    assert!(counts.failed >= 1 && counts.waiting + counts.running + counts.failed < pushed / 2, "{counts:?}");
+    assert_eq!((counts.waiting, counts.running, counts.failed), (pushed / 2, 0, (pushed - 1) / 2));
     assert!(queue.failed(1).unwrap()[0].push_again().unwrap());
 }
 
 #[test]
-fn an_import_refuses_a_job_whose_place_has_another_or_may_get_one() {
+fn an_import_adds_each_job_once_and_only_on_request_to_a_queue_that_has_had_others() {
     let dir = tempfile::tempdir().unwrap();
-    let [one, export] = ["one", "export"].map(|name| format!("{}/{name}", dir.path().display()));
-    Map::open(&one).unwrap().queue("jobs").push("one").unwrap();
-    let lines = run(&["export", "--dir", &one]).expect_code(0);
-    std::fs::write(&export, lines.stdout_text().replace(r#""one""#, r#""other""#)).unwrap();
-
-    for flag in ["--if-absent", "--overwrite"] {
-        let refused = run(&["import", &export, flag, "--dir", &one]);
-        assert!(refused.code != Some(0) && refused.stderr.contains("another job"), "{}", refused.stderr);
-    }
-    assert_eq!(Map::open(&one).unwrap().queue("jobs").take().unwrap().value(), "one");
-
-    let new = format!("{one}-new");
-    drop(Map::open(&new).unwrap());
-    let map = Map::open(&one).unwrap();
-    (0..50).for_each(|_| map.queue("later").push("").unwrap());
+    let [old, new, export] = ["old", "new", "export"].map(|name| format!("{}/{name}", dir.path().display()));
+    let finish_all = |dir: &str| {
+        let queue = Map::open(dir).unwrap().queue("jobs");
+        std::iter::from_fn(|| queue.take_timeout(Duration::ZERO).unwrap().map(|job| job.done().unwrap()))
+            .count()
+    };
+    let import = |dir: &str, flags: &[&str]| run(&[&["import", &export, "--dir", dir], flags].concat());
+    let map = Map::open(&old).unwrap();
+    map.apply(
+        (0..300).try_fold(Transaction::new(), |all, _| all.push_job(&map.queue("jobs"), "job")).unwrap(),
+    )
+    .unwrap();
     drop(map);
-    std::fs::write(&export, run(&["export", "--dir", &one]).stdout).unwrap();
-    let refused = run(&["import", &export, "--max-advance", "0", "--dir", &new]);
-    assert!(refused.code != Some(0) && refused.stderr.contains("the file has jobs"), "{}", refused.stderr);
+    std::fs::write(&export, run(&["export", "--dir", &old]).expect_code(0).stdout).unwrap();
+
+    assert_eq!(finish_all(&new), 0);
+    for (flags, jobs) in
+        [(&["--jobs", "skip"][..], 0), (&[], 300), (&[], 0), (&["--from-line", "99", "--jobs", "add"], 0)]
+    {
+        import(&new, flags).expect_code(0);
+        assert_eq!(finish_all(&new), jobs, "{flags:?}");
+    }
+
+    assert_eq!(finish_all(&old), 300);
+    assert!(import(&old, &[]).expect_code(4).stderr.contains("--jobs add"));
+    assert!(import(&old, &["--if-absent"]).expect_code(0).stderr.contains("300 jobs were left out"));
+    assert_eq!(finish_all(&old), 0);
+    import(&old, &["--jobs", "add"]).expect_code(0);
+    assert_eq!(finish_all(&old), 300);
 }
 
 #[test]
@@ -223,7 +281,7 @@ fn a_backup_and_an_export_keep_waiting_running_delayed_and_failed_jobs() {
         queue.push(value).unwrap();
     }
     queue.push_after("delayed", HOUR).unwrap();
-    queue.with_attempts(1).take().unwrap().retry().unwrap();
+    queue.take().unwrap().fail("no such user").unwrap();
     let _running = queue.take().unwrap();
 
     run(&["backup", "--out", &backup, "--dir", &source]).expect_code(0);
@@ -232,9 +290,8 @@ fn a_backup_and_an_export_keep_waiting_running_delayed_and_failed_jobs() {
     drop(Map::open(&imported).unwrap());
     run(&["import", &export, "--dir", &imported]).expect_code(0);
 
-    for (copy, holds) in [(restored, 0), (imported, 1)] {
+    for copy in [restored, imported] {
         let map = Map::open(&copy).unwrap();
-        assert_eq!(map.block_on(support::expire_holds(map.clerk())), holds, "{copy}");
         let queue = map.queue("jobs");
         queue.push("new").unwrap();
         let mut taken = Vec::new();
@@ -244,7 +301,8 @@ fn a_backup_and_an_export_keep_waiting_running_delayed_and_failed_jobs() {
         }
         assert_eq!(taken, ["running 2", "waiting 1", "new 1"], "{copy}");
         assert_eq!(queue.counts().unwrap().waiting, 1);
-        assert_eq!(queue.failed(9).unwrap()[0].bytes(), "failed");
+        let failed = queue.failed(9).unwrap().remove(0);
+        assert!(failed.bytes() == "failed" && failed.reason() == "no such user", "{failed:?}");
     }
 }
 
@@ -294,4 +352,23 @@ async fn a_leader_that_drops_the_change_of_its_value_knows_that_it_has_lost() {
     }
     assert!(!leader.is_held());
     within_deadline(lease.campaign("leader", "next")).await.unwrap().release().await.unwrap();
+}
+
+#[test]
+fn one_entry_renews_a_thousand_jobs() {
+    let map = Map::temporary().unwrap();
+    let queue = map.queue("jobs").with_ttl(Duration::from_secs(20));
+    map.apply((0..1_000).try_fold(Transaction::new(), |all, _| all.push_job(&queue, "")).unwrap()).unwrap();
+    let jobs = Vec::from_iter((0..1_000).map(|_| queue.take().unwrap()));
+
+    let leases = map.clerk().internal(raftmap::InternalSpace::Leases);
+    let record = map.block_on(leases.range(Keys::prefix("r")).into_vec()).unwrap().remove(0).key;
+    let (before, mut least) = (map.put("mark", "").unwrap(), Duration::MAX);
+    support::eventually_blocking("a renewal", || {
+        let left = map.block_on(leases.get_with_ttl([&record])).unwrap().remove(0).unwrap().left.unwrap();
+        least = least.min(left);
+        left > least
+    });
+    assert!(map.put("mark", "").unwrap() - before < 100 && queue.counts().unwrap().running == 1_000);
+    drop(jobs);
 }

@@ -50,18 +50,19 @@ const WALL_CLOCK_NAMES: &[&str] = &["SystemTime", "UNIX_EPOCH", "modified"];
 const DIRS_WITHOUT_WALL_CLOCK: &[&str] = &["src/", "storage/process/src/", "storage/src/", "net/src/"];
 /// Clients of Redis may name a date. It becomes a length of time before anything is written. A private map may ask for
 /// TTLs that run by the wall clock. The time of a file's creation is only compared with a record of itself.
-/// A client's certificate and the TTLs in an export end at a date. Delayed jobs are sorted by one, but their TTLs say when they
-/// are due.
+/// A client's certificate and the TTLs in an export end at a date. A job records when it is due or has failed, for people and for exports.
 const FILES_WITH_WALL_CLOCK: &[&str] = &[
     "net/src/identity/expiry.rs",
-    "src/clerk/queue/keys.rs",
+    "src/blocking/queue.rs",
+    "src/clerk/clock.rs",
+    "src/clerk/queue/failed.rs",
     "src/cli/commands/export.rs",
     "src/cli/commands/import/batches.rs",
     "src/cli/commands/import/formats/round_trips.rs",
+    "src/cli/commands/import/jobs.rs",
     "src/lines/pairs.rs",
     "src/mapreduce/input.rs",
     "src/redis/handlers/expiry.rs",
-    "src/server/io/private_files.rs",
     "storage/src/os/birth.rs",
 ];
 

@@ -61,13 +61,13 @@ use super::link::{ConnectionListener, Connector, LocalServer, SendOutcome, Serve
 use super::shelf::{LentMapReader, Loan};
 use super::shortcuts::ShortcutCell;
 use crate::clerk::NodeFailure;
+use crate::clerk::lease::renewal::RenewalThread;
 use crate::clerk::machine::id_map::IdMap;
 use crate::clerk::machine::{
     CallId, CallOutcome, ClientAction, ClientMachine, Reads, ServerAddress, ServerId, UnsentRequestReason,
 };
-use crate::clerk::queue::Dispatchers;
+use crate::clerk::queue::Workers;
 use crate::clerk::{UNRESOLVED_WRITES_MAX, clock};
-use crate::kv::Limits;
 use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
 use crate::wire::members::Address;
@@ -82,7 +82,7 @@ const OUTPUT_BUFFER_CAPACITY_KEPT: usize = 256;
 pub(in crate::clerk) struct ClientCore {
     state: Mutex<ClientDriverState>,
     /// Opens the connections to remote servers.
-    pub(super) connector: Connector,
+    pub(in crate::clerk) connector: Connector,
     /// The system uptime at which the client started. That clock advances during system suspend, as the staleness bound
     /// of reads requires.
     started: Duration,
@@ -106,8 +106,10 @@ pub(in crate::clerk) struct ClientCore {
     pub(in crate::clerk) lent_map_reader: LentMapReader,
     /// The shortcuts to a guest's host.
     pub(in crate::clerk) shortcuts: ShortcutCell,
-    /// What serves the waiting workers of each queue.
-    pub(in crate::clerk) dispatchers: Dispatchers,
+    /// What the workers of each queue share.
+    pub(in crate::clerk) workers: Workers,
+    /// Where this client's leases are renewed.
+    pub(in crate::clerk) renewal_thread: RenewalThread,
     /// The device and the inode of a private map's directory, which tell it from its copies.
     pub(in crate::clerk) directory: OnceLock<(u64, u64)>,
     /// The number of records of typed maps that this client has stored or removed, plus 1.
@@ -138,9 +140,6 @@ pub(in crate::clerk) struct ClientDriverState {
     /// The tasks that send the *open write batch*: the concurrent writes that the machine is collecting for one
     /// request.
     pub(super) flushers: BatchFlushTasks,
-    /// The cached size limits of the cluster, with the client's count of cluster changes when they were fetched. A
-    /// cluster's limits never change.
-    pub(in crate::clerk) limits: Option<(u64, Limits)>,
     /// The requests that have not been passed to a connection yet, in order.
     unsent: SmallVec<PendingSend, 1>,
     /// Whether a thread is passing requests to the connections. That thread also takes the requests that are added
@@ -179,7 +178,8 @@ impl ClientCore {
             forked_state: OnceLock::new(),
             lent_map_reader: LentMapReader::default(),
             shortcuts: ShortcutCell::default(),
-            dispatchers: Dispatchers::default(),
+            workers: Workers::default(),
+            renewal_thread: RenewalThread::for_current_runtime(),
             directory: OnceLock::new(),
             #[cfg(feature = "json")]
             typed_record_changes: Arc::new(1.into()),
@@ -415,6 +415,7 @@ impl ClientCore {
 
         // Drop the connections outside the lock, because each reports its end to this client.
         drop(links);
+        self.renewal_thread.stop();
         self.timer.notify_one();
     }
 
@@ -521,7 +522,6 @@ impl ClientDriverState {
             outputs: Vec::new(),
             timer_at: None,
             flushers: BatchFlushTasks::default(),
-            limits: None,
             unsent: SmallVec::new(),
             is_sending: false,
             has_runtime_ended: false,

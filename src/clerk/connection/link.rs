@@ -204,6 +204,12 @@ impl Connector {
         connector
     }
 
+    /// Returns a connector with the same identity on the current runtime, or `None` without a network.
+    pub(crate) fn on_current_runtime(&self) -> Option<Self> {
+        let dir = self.0.identity_dir.get().map(PathBuf::as_path);
+        Self::for_identity(self.0.endpoint.as_ref()?.identity(), dir).ok()
+    }
+
     pub(crate) fn endpoint(&self) -> Option<ClientEndpoint> {
         self.0.endpoint.clone()
     }

@@ -6,7 +6,6 @@
 
 use bytes::Bytes;
 
-use super::queue::LeasedKey;
 use crate::clerk::Clerk;
 use crate::clerk::error::Result;
 use crate::kv::{Condition, InternalSpace, Transaction};
@@ -17,12 +16,10 @@ pub(super) type MapIdentity = [u8; 16];
 /// A version that no key ever has.
 const NEVER_MET: u64 = u64::MAX;
 
-impl LeasedKey {
-    /// Returns the condition that this key is held in the map `identity`. With `None`, the condition is never met.
-    pub(super) fn condition_in(&self, identity: Option<MapIdentity>) -> Condition {
-        let key = InternalSpace::HeldLocks.key(&[&identity.unwrap_or_default()[..], &self.key].concat());
-        Condition::At { key, version: if identity.is_some() { self.version } else { NEVER_MET } }
-    }
+/// Returns the condition that `key` has `version` in the map `identity`. With `None`, the condition is never met.
+pub(super) fn held_condition(key: &[u8], version: u64, identity: Option<MapIdentity>) -> Condition {
+    let key = InternalSpace::HeldLocks.key(&[&identity.unwrap_or_default()[..], key].concat());
+    Condition::At { key, version: if identity.is_some() { version } else { NEVER_MET } }
 }
 
 impl Condition {

@@ -116,7 +116,7 @@ impl Election {
             }
 
             progress.on_must_wait();
-            let keys = clerk.lock_queue(&self.name)?.keys();
+            let keys = clerk.lock_keys(&self.name)?.queue();
             clerk.with_whole_keys().wait_for_key_change(WatchCursor { keys, after }).await?;
         }
     }

@@ -61,8 +61,8 @@ impl Clerk {
         if timeout.is_zero() { of_any_call } else { timeout.max(SHORT_WAIT_GRACE.min(of_any_call)) }
     }
 
-    /// Replaces an unknown outcome, because a wait that fails has no lasting effect: a key whose insert is in doubt
-    /// expires by itself. Keeping the `Pending` would also block the client's later writes.
+    /// Replaces an unknown outcome, because a wait that fails has no lasting effect: its lease
+    /// releases whatever it has got. Keeping the `Pending` would also block the client's later writes.
     fn without_doubt(&self, error: Error) -> Error {
         if error.is_in_doubt() { Error::NoAnswer { deadline: self.deadline } } else { error }
     }

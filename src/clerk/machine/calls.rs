@@ -113,12 +113,15 @@ pub(super) enum WritePayload {
 impl WritePayload {
     /// Returns whether the write may store a value.
     pub(super) fn stores_values(&self) -> bool {
-        use crate::kv::TransactionWriteStep::{Clear, Delete, Touch};
+        use crate::kv::TransactionWriteStep::{Clear, Delete, Perform, Touch};
         match self {
             Self::Command(command) => !matches!(command, Command::Delete { .. }),
             Self::Transaction(transaction) => {
                 let (_, steps) = transaction.parts();
-                steps.iter().any(|step| !matches!(step, Delete { .. } | Clear { .. } | Touch { .. }))
+                steps.iter().any(|step| match step {
+                    Perform { action, .. } => action.stores_values(),
+                    _ => !matches!(step, Delete { .. } | Clear { .. } | Touch { .. }),
+                })
             }
         }
     }

@@ -379,6 +379,14 @@ impl ServerList {
         }
     }
 
+    /// Returns the addresses of all servers, with that of the in-process node.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = &Address> {
+        self.list.iter().filter_map(|server| match &server.address {
+            ServerAddress::Remote(address) => Some(address),
+            ServerAddress::Local { alias } => alias.as_ref(),
+        })
+    }
+
     /// Records the address that the server's name resolved to.
     pub fn set_resolved_address(&mut self, server: ServerId, address: SocketAddr) {
         if let Some(known) = self.list.get_mut(server.0) {

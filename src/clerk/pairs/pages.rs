@@ -34,11 +34,11 @@ impl Clerk {
 }
 
 impl Pages {
-    /// Lets the pages of `keys` follow, from the same moment. These pages must have TTLs, and one of them may be empty.
+    /// Lets the pages of `keys` follow, from the same moment. These pages must have TTLs, and some of them may be empty.
     #[doc(hidden)]
     #[must_use]
     pub fn followed_by(mut self, keys: Keys) -> Self {
-        self.reader.further_keys = Some(keys);
+        self.reader.further_keys.insert(0, keys);
         self
     }
 

@@ -67,8 +67,8 @@ pub(in crate::clerk) struct PageReader {
     pub(super) opened_at: Duration,
     /// Whether the reader opens its own snapshots.
     owns_snapshot: bool,
-    /// A range that follows this one, at the same moment. Only pages with TTLs have one.
-    pub(super) further_keys: Option<Keys>,
+    /// The ranges that follow this one, at the same moment, last first. Only pages with TTLs have any.
+    pub(super) further_keys: Vec<Keys>,
     /// Whether the last page or an error was returned.
     has_ended: bool,
 }
@@ -93,7 +93,7 @@ impl PageReader {
             opened_at: Duration::ZERO,
             owns_snapshot: snapshot.is_none(),
             snapshot,
-            further_keys: None,
+            further_keys: Vec::new(),
             has_ended: false,
         }
     }
@@ -160,7 +160,7 @@ impl PageReader {
         match pairs.last() {
             Some(last) if *more => self.advance(pairs.len(), Some(last.key.clone())),
             // No other snapshot could show that both ranges are unchanged.
-            _ if let Some(keys) = self.further_keys.take() => {
+            _ if let Some(keys) = self.further_keys.pop() => {
                 self.scan = Scan { keys, after: None, limit: self.scan.limit };
                 self.first_index = self.snapshot.as_ref().map(Snapshot::index);
                 self.owns_snapshot = false;

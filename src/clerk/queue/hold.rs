@@ -1,86 +1,50 @@
-//! A job that this client has claimed, from the claim to the write that ends it.
-
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+//! A job that this client has taken, from the take to the write that ends it.
 
 use bytes::Bytes;
-use raftmap_process::runtime::boxed;
 
-use super::keys::{Part, QueueKeys};
-use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::lease::held::LeasedKeyGuard;
-use crate::kv::{Transacted, Transaction};
+use crate::clerk::lease::held::Held;
+use crate::clerk::{Clerk, Reads};
+use crate::kv::{Ending, JobRecord, Transacted, Transaction};
 
-/// A claimed job. Dropping it frees the job in the background.
+/// A job that was taken. Dropping it undoes the take, until its `held` has another parting.
 #[derive(Debug)]
 pub(super) struct Hold {
-    /// The key that a lease renews.
-    pub(super) guard: LeasedKeyGuard,
-    pub(super) keys: QueueKeys,
-    pub(super) id: Bytes,
-    /// The key of the claim's ticket, which would otherwise stay until it expires.
-    pub(super) ticket: Option<Bytes>,
+    pub(super) held: Held,
     pub(super) value: Bytes,
     /// The attempts so far, with this one.
     pub(super) attempts: u32,
-    /// Whether a worker has got the job. Until then, the attempt does not count.
-    pub(super) has_begun: AtomicBool,
 }
 
 impl Hold {
-    /// Returns `steps` with the removal of the hold, on the condition that it is still this one, in this very map.
-    pub(super) fn ending_with(&self, steps: Transaction) -> Transaction {
-        let steps = steps.when(self.guard.held_condition()).delete(&self.guard.entry.key);
-        self.ticket.iter().fold(steps, Transaction::delete)
+    /// Reads the job of a take. Returns `None` if that is lost already.
+    pub(super) async fn read(held: Held) -> Result<Option<Self>> {
+        let Some((queue, id)) = &held.property.job else { return Ok(None) };
+        let clerk = held.tenure.clerk.with_reads(Reads::Own);
+        let (_, found) = clerk.get_many([&held.property.key, &queue.value(*id)]).await?;
+
+        let Ok([Some(record), Some(value)]) = <[_; 2]>::try_from(found) else { return Ok(None) };
+        let is_held = record.version == held.property.token && held.is_valid();
+        let record = JobRecord::decode(&record.value).filter(|_| is_held);
+        Ok(record.map(|record| Self { held, value: value.value, attempts: record.attempts }))
     }
 
-    /// Commits `steps` of the queue through `clerk`, and ends the hold with them.
-    pub(super) async fn end(&self, clerk: &Clerk, steps: Transaction) -> Result<()> {
-        self.end_within(clerk, steps, Transaction::new()).await.map(drop)
+    /// Returns the step that removes the job, on the condition that it is still this hold's, in this very map.
+    pub(super) fn removal(&self) -> Transaction {
+        let mut removal = self.held.tenure.release_of(&self.held.property, Ending::Done, Bytes::new());
+        removal.conditions_mut().fill(self.held.held_condition());
+        removal
     }
 
-    /// As [`Self::end`], as a part of the caller's `transaction`. Returns the version of the commit.
-    pub(super) async fn end_within(
-        &self,
-        clerk: &Clerk,
-        steps: Transaction,
-        transaction: Transaction,
-    ) -> Result<u64> {
+    /// Commits the caller's `transaction` through `clerk`, and removes the job with it. Returns the version of the commit.
+    pub(super) async fn done_with(&self, clerk: &Clerk, transaction: Transaction) -> Result<u64> {
         let own_condition = transaction.parts().0.len();
-        let ended = match clerk.commit(transaction.with_whole_parts(self.ending_with(steps))).await? {
+        let ended = match clerk.commit(transaction.with_whole_parts(self.removal())).await? {
             Transacted::Done { version, .. } => Ok(version),
             Transacted::Unmet { condition, .. } if condition == own_condition => Err(Error::JobLost),
             Transacted::Unmet { condition, current } => return Err(Error::Unmet { condition, current }),
         };
-        self.guard.forget();
+        self.held.forget();
         ended
-    }
-
-    pub(super) fn removal(&self) -> Transaction {
-        self.keys.removal(&self.id)
-    }
-
-    pub(super) fn postponement(&self, delay: Duration) -> Transaction {
-        self.keys.postponement(&self.id, &self.value, self.attempts, delay)
-    }
-
-    pub(super) fn setting_aside(&self, attempts: u32) -> Transaction {
-        self.keys.setting_aside(&self.id, &self.value, attempts)
-    }
-}
-
-impl Drop for Hold {
-    /// Takes back the count of an attempt that has not begun. For any other, the guard removes the hold.
-    fn drop(&mut self) {
-        if self.has_begun.load(Ordering::Relaxed) || !self.guard.stop_renewing() {
-            return;
-        }
-
-        let undo = self.ending_with(Transaction::new().add(self.keys.key(Part::Attempts, &self.id), -1));
-        let clerk = self.guard.clerk.clone();
-        self.guard.clerk.shared.runtime.spawn(boxed(async move {
-            let _expires_otherwise = clerk.commit(undo).await;
-        }));
     }
 }

@@ -1,6 +1,5 @@
 //! What a worker does with the job that it has taken.
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -9,11 +8,12 @@ use bytes::Bytes;
 use super::hold::Hold;
 use super::{Format, Raw, Untyped};
 use crate::clerk::Attempt;
-use crate::clerk::error::Result;
-use crate::kv::Transaction;
+use crate::clerk::error::{Error, Result, chain};
+use crate::clerk::lease::keeper::Acquisition;
+use crate::kv::{Ending, REASON_BYTES_MAX, Transaction, ttl_as_millis};
 
 /// A job that this worker holds: see [`Queue::take`](super::Queue::take). Dropping it counts as a failed attempt, and the
-/// job comes back.
+/// job comes back after a pause. A worker that stops in order calls [`release`](Self::release), or closes its map.
 ///
 /// A worker that is paused or cut off for longer than the [TTL](super::Queue::with_ttl) loses its job to another. So a job may
 /// run more than once, but only one run can mark it as done. Do that in the transaction that stores the result:
@@ -41,16 +41,38 @@ pub(crate) struct Taken {
     hold: Hold,
     /// Has a version once the latest [`Attempt`] that marks the job as done has committed.
     commit: Mutex<Arc<OnceLock<u64>>>,
+    /// Whether a worker has got the job, and has not chosen how it ends.
+    fails_if_dropped: bool,
+}
+
+/// Returns the reason that a job keeps for `text`.
+fn reason_from(text: impl std::fmt::Display) -> Bytes {
+    let mut text = text.to_string();
+    text.truncate(text.floor_char_boundary(REASON_BYTES_MAX));
+    text.into()
 }
 
 impl Job {
     pub(super) fn new(queue: Untyped, hold: Hold) -> Self {
-        hold.has_begun.store(true, Ordering::Relaxed);
-        Self { value: hold.value.clone(), taken: Taken { queue, hold, commit: Mutex::default() } }
+        Self {
+            value: hold.value.clone(),
+            taken: Taken { queue, hold, commit: Mutex::default(), fails_if_dropped: false },
+        }
     }
 
-    pub(crate) fn decoded<F: Format>(self) -> Result<Job<F>> {
-        Ok(Job { value: F::decode(&self.value)?, taken: self.taken })
+    /// Hands the job to its worker. A job that does not fit the format goes back for another.
+    pub(crate) fn decoded<F: Format>(mut self) -> Result<Job<F>> {
+        match F::decode(&self.value) {
+            Ok(value) => {
+                self.taken.fails_if_dropped = true;
+                Ok(Job { value, taken: self.taken })
+            }
+            Err(error) => {
+                let (queue, why) = (Bytes::copy_from_slice(self.taken.queue.keys.name()), chain(&error));
+                self.taken.hold.held.parting = (Ending::Pass, reason_from(&why));
+                Err(Error::BadJob { queue, why })
+            }
+        }
     }
 }
 
@@ -60,7 +82,7 @@ impl<F: Format> Job<F> {
         &self.value
     }
 
-    /// Returns how often the job was taken, this time included.
+    /// Returns the number of this attempt, from 1.
     pub fn attempts(&self) -> u32 {
         self.taken.hold.attempts
     }
@@ -68,13 +90,13 @@ impl<F: Format> Job<F> {
     /// Returns whether this worker is still sure to hold the job. Sends no request. It helps to stop work early, and is no
     /// safety guarantee.
     pub fn is_held(&self) -> bool {
-        !self.taken.is_committed() && self.taken.hold.guard.is_valid()
+        !self.taken.is_committed() && self.taken.hold.held.is_valid()
     }
 
     /// Removes the job from its queue.
     ///
     /// # Errors
-    /// As [`Clerk::commit`](crate::Clerk::commit). [`Error::JobLost`](crate::Error::JobLost): the job is no longer this
+    /// As [`Clerk::commit`](crate::Clerk::commit). [`Error::JobLost`]: the job is no longer this
     /// worker's.
     #[doc(alias("ack", "finish", "complete"))]
     pub fn done(self) -> impl Future<Output = Result<()>> + Send + use<F> {
@@ -86,7 +108,7 @@ impl<F: Format> Job<F> {
     /// under the prefix of the handle that has made the queue. Inside `transact`, call [`Attempt::done`] instead.
     ///
     /// # Errors
-    /// As [`done`](Self::done). After [`Error::Unmet`](crate::Error::Unmet), this worker still holds the job.
+    /// As [`done`](Self::done). After [`Error::Unmet`], this worker still holds the job.
     pub fn done_with(
         &self,
         transaction: Transaction,
@@ -94,22 +116,96 @@ impl<F: Format> Job<F> {
         self.taken.done_with(transaction)
     }
 
-    /// Gives the job back, in its old place. After its [last attempt](super::Queue::with_attempts), sets it aside instead.
+    /// Removes the job, and takes the next one that is due with the same write. Returns `None` at once if there is none.
+    ///
+    /// A busy worker thus waits for one sync a job:
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let map = raftmap::Node::temporary().await?;
+    /// # let queue = map.queue("mail");
+    /// # queue.push("ada").await?; queue.push("bob").await?;
+    /// let mut next = Some(queue.take().await?);
+    /// while let Some(job) = next {
+    ///     println!("{:?}", job.value());
+    ///     next = job.done_and_take().await?;
+    /// }
+    /// # assert_eq!(queue.counts().await?.waiting, 0);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`done`](Self::done). An error always concerns this job: a next one that cannot be read or decoded goes back to the queue.
+    pub fn done_and_take(self) -> impl Future<Output = Result<Option<Self>>> + Send + use<F> {
+        let taken = self.taken;
+        async move { Ok(taken.done_and_take().await?.and_then(|next| next.decoded().ok())) }
+    }
+
+    /// Reports that the attempt has failed. The job comes back after a pause of about a second, which doubles with each attempt up to an
+    /// hour. After its [last attempt](super::Queue::with_attempts), it is set aside instead.
     ///
     /// # Errors
     /// As [`done`](Self::done). The job comes back after any error too.
-    #[doc(alias("nack", "fail"))]
+    #[doc(alias("nack"))]
     pub fn retry(self) -> impl Future<Output = Result<()>> + Send + use<F> {
-        self.retry_after(Duration::ZERO)
+        self.end(Ending::Retry(None), "")
     }
 
-    /// As [`retry`](Self::retry), but no worker gets the job before `delay` has passed.
+    /// As [`retry`](Self::retry), but the job keeps `reason` in case it is set aside.
+    ///
+    /// # Errors
+    /// As [`retry`](Self::retry).
+    pub fn retry_because<R: std::fmt::Display>(
+        self,
+        reason: R,
+    ) -> impl Future<Output = Result<()>> + Send + use<F, R> {
+        self.end(Ending::Retry(None), reason)
+    }
+
+    /// As [`retry`](Self::retry), but the pause is `delay`. With none, the job is back in its old place.
     ///
     /// # Errors
     /// As [`retry`](Self::retry).
     pub fn retry_after(self, delay: Duration) -> impl Future<Output = Result<()>> + Send + use<F> {
+        self.end(Ending::Retry(Some(ttl_as_millis(delay))), "")
+    }
+
+    /// Gives the job back in its old place, because this worker stops. That uses no attempt, up to 20 times for one job.
+    ///
+    /// A queue with a single attempt runs a job at most once, and so sets it aside.
+    ///
+    /// # Errors
+    /// As [`retry`](Self::retry).
+    pub fn release(self) -> impl Future<Output = Result<()>> + Send + use<F> {
+        self.end(Ending::Release, "")
+    }
+
+    /// Sets the job aside without further attempts. It keeps the first kilobyte of `reason`, unless the map is full.
+    ///
+    /// # Errors
+    /// As [`retry`](Self::retry).
+    pub fn fail<R: std::fmt::Display>(
+        self,
+        reason: R,
+    ) -> impl Future<Output = Result<()>> + Send + use<F, R> {
+        self.end(Ending::Fail, reason)
+    }
+
+    /// Ends the job's run in any way.
+    #[doc(hidden)]
+    pub fn end<R: std::fmt::Display>(
+        mut self,
+        ending: Ending,
+        reason: R,
+    ) -> impl Future<Output = Result<()>> + Send + use<F, R> {
+        self.taken.part_with(ending, reason);
         let taken = self.taken;
-        async move { taken.retry_after(delay).await }
+        async move { taken.end().await }
+    }
+
+    /// Makes a drop of this job end its run by `ending`.
+    #[doc(hidden)]
+    pub fn end_on_drop(&mut self, ending: Ending, reason: impl std::fmt::Display) {
+        self.taken.part_with(ending, reason);
     }
 
     /// Returns whether a transaction has marked the job as done.
@@ -121,20 +217,56 @@ impl<F: Format> Job<F> {
 
 impl Taken {
     pub(crate) async fn done_with(&self, transaction: Transaction) -> Result<u64> {
-        self.hold.end_within(&self.queue.clerk, self.hold.removal(), transaction).await
+        self.hold.done_with(&self.queue.clerk, transaction).await
     }
 
-    pub(crate) async fn retry_after(&self, delay: Duration) -> Result<()> {
-        let steps = match self.hold.attempts {
-            attempts if attempts >= self.queue.attempts_max => self.hold.setting_aside(attempts),
-            _ if delay.is_zero() => Transaction::new(),
-            _ => self.hold.postponement(delay),
+    pub(crate) async fn done_and_take(&self) -> Result<Option<Job>> {
+        let next = match self.queue.takers()?.take_after(self.hold.removal(), self.queue.attempts_max).await {
+            Ok(Acquisition::Done(_, next)) => next,
+            Ok(Acquisition::InDoubt) => {
+                return Err(Error::Unfinished(
+                    "no server has answered, so the job may be done, or may come back".into(),
+                ));
+            }
+            // The end of the job alone may still succeed, or tells why not.
+            Ok(Acquisition::Unmet)
+            | Err(Error::QuotaExceeded { .. } | Error::NoSpace | Error::TooLarge(_)) => {
+                return self.done_with(Transaction::new()).await.map(|_| None);
+            }
+            Err(error) => return Err(error),
         };
-        self.hold.end(&self.queue.clerk, steps).await
+        self.hold.held.forget();
+
+        let Some(next) = next else { return Ok(None) };
+        Ok(Hold::read(next).await.ok().flatten().map(|hold| Job::new(self.queue.clone(), hold)))
+    }
+
+    /// Chooses how the job's run ends, unless it is done.
+    pub(crate) fn part_with(&mut self, ending: Ending, reason: impl std::fmt::Display) {
+        self.hold.held.parting = (ending, reason_from(reason));
+        self.fails_if_dropped = false;
+    }
+
+    /// Chooses the ending of a job that its worker has dropped, unless it has one.
+    pub(crate) fn part_as_dropped(&mut self) {
+        if self.fails_if_dropped {
+            let reason = if std::thread::panicking() {
+                "its worker has panicked"
+            } else {
+                "its worker has dropped it"
+            };
+            self.part_with(Ending::Retry(None), reason);
+        }
+    }
+
+    /// Ends the job's run as chosen.
+    pub(crate) async fn end(&self) -> Result<()> {
+        let (ending, reason) = self.hold.held.parting.clone();
+        self.hold.held.end(ending, reason).await
     }
 
     fn is_committed(&self) -> bool {
-        !self.hold.guard.clerk.is_forked() && self.lock_commit().get().is_some()
+        !self.hold.held.tenure.clerk.is_forked() && self.lock_commit().get().is_some()
     }
 
     fn lock_commit(&self) -> MutexGuard<'_, Arc<OnceLock<u64>>> {
@@ -145,18 +277,19 @@ impl Taken {
 impl Drop for Taken {
     fn drop(&mut self) {
         if self.is_committed() {
-            self.hold.guard.forget();
+            self.hold.held.forget();
         }
+        self.part_as_dropped();
     }
 }
 
 impl Attempt {
     /// Removes `job` from its queue at the commit, so that this transaction takes effect exactly once for the job. If the job
-    /// is no longer this worker's, nothing is written, and the call fails with [`Error::JobLost`](crate::Error::JobLost).
+    /// is no longer this worker's, nothing is written, and the call fails with [`Error::JobLost`].
     pub fn done<F: Format>(&self, job: &impl AsRef<Job<F>>) {
         let taken = &job.as_ref().taken;
-        let commit = self.add_queue_parts(taken.hold.ending_with(taken.hold.removal()));
-        if !taken.is_committed() && !taken.hold.guard.clerk.is_forked() {
+        let commit = self.add_queue_parts(taken.hold.removal());
+        if !taken.is_committed() && !taken.hold.held.tenure.clerk.is_forked() {
             *taken.lock_commit() = commit;
         }
     }

@@ -1,43 +1,39 @@
-//! Work queues, which are made of ordinary reads, transactions, watches and leased keys. The servers know nothing of it.
+//! Work queues, as their pushers and workers use them. The map decides who gets a job, and what becomes of it: see `kv/jobs`.
 //!
 //! | module | job |
 //! |---|---|
-//! | `keys` | where a queue's state is stored, and the transactions that change it |
-//! | `lookup` | finding the jobs that are due and free, or waiting for one |
-//! | `dispatcher` | claiming jobs for all of a client's waiting workers |
-//! | `hold` | a claimed job |
+//! | `takers` | waiting for a job, and taking it |
+//! | `hold` | a job that was taken |
 //! | `job` | what a worker does with its job |
 //! | `failed` | the jobs that were set aside |
 //! | `format` | values as bytes, or as JSON |
 
-mod dispatcher;
 mod failed;
 mod format;
 mod hold;
 mod job;
-mod keys;
-mod lookup;
+mod takers;
 
 use std::marker::PhantomData;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use raftmap_process::fork::ForkGuarded;
 
-use self::dispatcher::Dispatcher;
-pub(in crate::clerk) use self::dispatcher::Dispatchers;
 pub use self::failed::FailedJob;
 pub use self::format::{Format, JobValue, Raw};
 pub use self::job::Job;
-use self::keys::{Part, QueueKeys};
-use super::error::{Error, Result};
-use super::lease::keeper::check_lease_ttl;
+use self::takers::Takers;
+pub(in crate::clerk) use self::takers::Workers;
+use super::error::Result;
 use super::lease::timeout::WaitProgress;
-use super::{Attempt, Clerk, Restarts};
-use crate::kv::Transaction;
+use super::{Attempt, Clerk, clock};
+use crate::kv::{Action, DEFAULT_PRIORITY, QueueKeys, Transaction, ttl_as_millis};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
-const DEFAULT_ATTEMPTS: u32 = 5;
+/// With the pauses between them, these attempts last about eight hours.
+const DEFAULT_ATTEMPTS: u32 = 20;
 
 /// A work queue: see [`Clerk::queue`]. Cheap to clone.
 #[derive(Debug)]
@@ -55,7 +51,7 @@ struct Untyped {
     ttl: Duration,
     attempts_max: u32,
     /// Set by the first take.
-    dispatcher: ForkGuarded<Arc<OnceLock<Arc<Dispatcher>>>>,
+    takers: ForkGuarded<Arc<OnceLock<Arc<Takers>>>>,
 }
 
 /// The numbers of a queue's jobs at one moment.
@@ -78,16 +74,16 @@ impl Clerk {
     /// needs the rights to read and write the keys that begin with `name` and a slash. To push, it only needs to write them.
     /// A job's value may be as large as any other value.
     ///
-    /// Jobs count towards the map's quota. A full map refuses a push, but workers can still take and finish jobs. If
-    /// the result that a worker stores does not fit, the job uses up one attempt.
+    /// Jobs count towards the map's quota. A full map refuses a push, but workers can still take, retry and finish jobs. From
+    /// 80 % of the quota on, a queue that takes more than a sixteenth of it refuses a push too.
     #[doc(alias("jobs", "tasks"))]
     pub fn queue(&self, name: impl AsRef<[u8]>) -> Queue {
         let untyped = Untyped {
             clerk: self.clone(),
-            keys: QueueKeys::new(&self.prefix, name.as_ref()),
+            keys: QueueKeys::of(&[&self.prefix, name.as_ref()].concat()),
             ttl: DEFAULT_TTL,
             attempts_max: DEFAULT_ATTEMPTS,
-            dispatcher: ForkGuarded::new(Arc::default()),
+            takers: ForkGuarded::new(Arc::default()),
         };
         Queue { untyped, format: PhantomData }
     }
@@ -105,12 +101,14 @@ impl<F: Format> Queue<F> {
     /// refuses a TTL below a second or above a day. A job may run for any time, because its hold is renewed.
     #[must_use]
     pub fn with_ttl(&self, ttl: Duration) -> Self {
-        let untyped = Untyped { ttl, dispatcher: ForkGuarded::new(Arc::default()), ..self.untyped.clone() };
+        let untyped = Untyped { ttl, takers: ForkGuarded::new(Arc::default()), ..self.untyped.clone() };
         Self { untyped, format: PhantomData }
     }
 
-    /// Returns a handle whose workers set a job aside once it has had this many attempts, and at least one. The default is 5.
-    /// If the worker of the last attempt has died, the next take sets the job aside.
+    /// Returns a handle whose workers set a job aside once it has had this many attempts, and at least one. The default is 20.
+    ///
+    /// The death of a worker uses an attempt. A job is also set aside after five deaths, or a quarter of `attempts` if that is more.
+    /// The next take does that.
     #[must_use]
     pub fn with_attempts(&self, attempts: u32) -> Self {
         Self {
@@ -130,8 +128,6 @@ impl<F: Format> Queue<F> {
 
     /// As [`push`](Self::push), but no worker gets the job before `delay` has passed.
     ///
-    /// A worker stops searching after 32 delayed jobs that are not due, so a job can be late if the pushers' clocks differ.
-    ///
     /// # Errors
     /// As [`push`](Self::push).
     pub fn push_after<V: JobValue<F>>(
@@ -140,17 +136,17 @@ impl<F: Format> Queue<F> {
         delay: Duration,
     ) -> impl Future<Output = Result<()>> + Send + use<'_, F, V> {
         // The value is encoded before the future exists, so that the future is `Send` for any type.
-        let push = value.encode().map(|value| self.untyped.keys.push(value, delay));
+        let push = value.encode().map(|value| self.untyped.push(value, delay));
         let queue = &self.untyped;
         async move { queue.clerk.with_whole_keys().apply(push?).await.map(drop) }
     }
 
     /// Takes the first job that is due, and holds it until it is finished or dropped. Waits without a time limit, and
-    /// without polling. This method is cancel-safe. One process can hold up to 10,000 jobs of a queue at once.
+    /// without polling. This method is cancel-safe. One client can hold up to 10,000 jobs at once.
     ///
     /// # Errors
-    /// As [`Clerk::commit`], but an outage is not an error once the client has reached its cluster. If a job does not fit the
-    /// queue's type, that counts as a failed attempt of the job.
+    /// As [`Clerk::commit`], but an outage is not an error once the client has reached its cluster.
+    /// [`Error::BadJob`](crate::Error::BadJob): the job does not fit the queue's type.
     #[doc(alias("dequeue", "receive", "pop"))]
     pub async fn take(&self) -> Result<Job<F>> {
         self.take_untyped().await?.decoded()
@@ -159,73 +155,64 @@ impl<F: Format> Queue<F> {
     /// As [`take`](Self::take), but returns `None` after `timeout`. A job that is due is taken however short the timeout is.
     ///
     /// # Errors
-    /// As [`take`](Self::take). [`Error::NoAnswer`]: the map has not answered as soon as it must for
+    /// As [`take`](Self::take). [`Error::NoAnswer`](crate::Error::NoAnswer): the map has not answered as soon as it must for
     /// [`Lease::lock_timeout`](crate::Lease::lock_timeout).
     pub async fn take_timeout(&self, timeout: Duration) -> Result<Option<Job<F>>> {
         self.take_untyped_within(timeout).await?.map(Job::decoded).transpose()
     }
 
-    /// Returns the numbers of waiting, running and failed jobs. This takes as long as a count of that many keys.
+    /// Returns the numbers of waiting, running and failed jobs. This is one read, however long the queue is.
     ///
     /// # Errors
-    /// As [`Clerk::count`].
+    /// As [`Clerk::get`].
     #[doc(alias("len"))]
     pub async fn counts(&self) -> Result<Counts> {
-        let (clerk, keys) = (self.untyped.clerk.with_whole_keys(), &self.untyped.keys);
-        let count = async || {
-            let snapshot = clerk.snapshot().await?;
-            let count = |part| snapshot.count(keys.all(part));
-            let (jobs, running, failed) =
-                tokio::try_join!(count(Part::Job), count(Part::Hold), count(Part::Failed))?;
-            Ok(Counts { waiting: jobs.saturating_sub(running), running, failed })
-        };
-
-        let mut restarts = Restarts::new(&clerk);
-        loop {
-            match count().await {
-                Err(expired @ Error::SnapshotExpired) => restarts.after_failure(expired).await?,
-                counts => return counts,
-            }
-        }
+        let record = self.untyped.clerk.with_whole_keys().queue_record(&self.untyped.keys).await?;
+        Ok(Counts {
+            waiting: record.due.saturating_add(record.delayed),
+            running: record.running.into(),
+            failed: record.failed,
+        })
     }
 
     /// As [`take`](Self::take), for a caller whose future must be `Send` whatever the type of the values is.
     pub(crate) async fn take_untyped(&self) -> Result<Job> {
-        self.untyped.take(&Arc::default()).await
+        self.untyped.take(&WaitProgress::default()).await
     }
 
     pub(crate) async fn take_untyped_within(&self, timeout: Duration) -> Result<Option<Job>> {
-        let progress = Arc::default();
+        let progress = WaitProgress::default();
         self.untyped.clerk.timeout_after_first_check(timeout, &progress, self.untyped.take(&progress)).await
     }
 
     /// Returns the steps of a push, for a transaction of the caller.
     fn push_parts(&self, value: impl JobValue<F>, delay: Duration) -> Result<Transaction> {
-        let Untyped { clerk, keys, .. } = &self.untyped;
-        Ok(keys.push(value.encode()?, delay).owned_by(clerk.as_owner()))
+        Ok(self.untyped.push(value.encode()?, delay).owned_by(self.untyped.clerk.as_owner()))
     }
 }
 
 impl Untyped {
-    /// Waits for a job that has an attempt left, and sets aside those before it that have none.
-    async fn take(&self, progress: &Arc<WaitProgress>) -> Result<Job> {
+    /// Returns the step that adds a job.
+    fn push(&self, value: Bytes, delay: Duration) -> Transaction {
+        let push = Action::Push {
+            delay_ms: ttl_as_millis(delay),
+            priority: DEFAULT_PRIORITY,
+            unix_ms: clock::unix_ms(),
+        };
+        Transaction::new().perform(push, self.keys.head.clone(), value)
+    }
+
+    fn takers(&self) -> Result<&Takers> {
         self.clerk.check_usable()?;
-        check_lease_ttl(self.ttl)?;
-        let dispatcher = self.dispatcher.get_or_init(|| Dispatcher::of(&self.clerk, &self.keys, self.ttl));
-
-        loop {
-            let hold = dispatcher.take(progress).await?;
-            if hold.attempts <= self.attempts_max {
-                return Ok(Job::new(self.clone(), hold));
-            }
-
-            // The job's last worker has died, or has dropped it.
-            match hold.end(&self.clerk, hold.setting_aside(hold.attempts - 1)).await {
-                Ok(()) | Err(Error::JobLost) => {}
-                Err(error) if self.clerk.is_outage(&error) => {}
-                Err(error) => return Err(error),
-            }
+        if let Some(takers) = self.takers.get() {
+            return Ok(takers);
         }
+        let takers = self.clerk.shared.workers.takers(&self.clerk, &self.keys, self.ttl)?;
+        Ok(self.takers.get_or_init(|| takers))
+    }
+
+    async fn take(&self, progress: &WaitProgress) -> Result<Job> {
+        Ok(Job::new(self.clone(), self.takers()?.take(self.attempts_max, progress).await?))
     }
 }
 

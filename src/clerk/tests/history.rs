@@ -66,7 +66,8 @@ fn a_read_below_what_the_client_had_seen_ends_the_client() {
 fn a_watch_that_is_answered_before_its_cursor_ends_the_client() {
     let mut machine = having_seen_120(&[]);
     let keys = Keys::prefix("k");
-    let watch = WatchRequest { keys, after: 120, through: MirrorLoadProgress::All, wait_ms: 0 };
+    let watch =
+        WatchRequest { keys, after: 120, through: MirrorLoadProgress::All, wait_ms: 0, awaits_job: false };
     machine.start_read(ms(10), ms(1_000), Query::WatchRequest(watch.into()), Reads::Newest);
     let request = take_only_request(&mut machine, A);
     let gap = WatchResponse::without_changes(50..50);

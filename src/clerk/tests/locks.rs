@@ -6,8 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 use crate::clerk::error::Error;
 use crate::clerk::{Clerk, ConnectionEventForwarder, Connector};
-use crate::kv::{Condition, Limits, Transacted};
-use crate::wire::members::NodeInfo;
+use crate::kv::{Acquired, Action, Transacted, TransactionWriteStep};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -26,17 +25,8 @@ impl RequestLog {
     }
 }
 
-/// An in-process node that responds at once, so that no request is sent twice. It refuses to show a wait queue.
+/// An in-process node that responds at once, so that no request is sent twice. It refuses every watch.
 struct LockNode(ConnectionEventForwarder, Arc<RequestLog>);
-
-fn without_lease_mark(transaction: &Transaction) -> (&[Condition], &[crate::kv::TransactionWriteStep]) {
-    let (conditions, steps) = transaction.parts();
-    (
-        &conditions
-            [..conditions.len() - usize::from(conditions.last().and_then(Condition::lease_kind).is_some())],
-        steps,
-    )
-}
 
 impl LocalServer for LockNode {
     fn send(&self, Request { id, body }: Request) -> SendOutcome {
@@ -45,29 +35,26 @@ impl LocalServer for LockNode {
         }
 
         let index = Index(id);
-        let transacted = |result| ResponseBody::Transacted { index, result: Ok(result) };
-        let done = transacted(Transacted::Done { version: id, number: 0 });
+        let done =
+            |number| ResponseBody::Transacted { index, result: Ok(Transacted::Done { version: id, number }) };
         let (name, answer) = match body {
             RequestBody::Open => ("open", ResponseBody::Opened { session: SessionId(7) }),
-            RequestBody::Transact(transact) => match without_lease_mark(&transact.transaction) {
-                ([], []) => ("empty", done),
-                ([], _) => ("store", done),
-                ([Condition::Count { .. }], _) if self.1.is_taken.load(Ordering::Relaxed) => {
-                    ("unmet", transacted(Transacted::Unmet { condition: 0, current: 1 }))
-                }
-                ([Condition::Count { pairs, .. }], _) if *pairs.end() > 0 => ("take-permit", done),
-                ([Condition::Count { .. }], _) => ("take", done),
-                _ => ("conditional", done),
+            RequestBody::Transact(transact) => match transact.transaction.parts().1 {
+                [TransactionWriteStep::Perform { action, .. }] => match **action {
+                    Action::Acquire { .. } if self.1.is_taken.load(Ordering::Relaxed) => {
+                        ("join", done(Acquired::Waits.into()))
+                    }
+                    Action::Acquire { .. } => ("take", done(Acquired::Holds.into())),
+                    Action::Release { .. } => ("release", done(0)),
+                    _ => ("store", done(0)),
+                },
+                _ => ("empty", done(0)),
             },
-            RequestBody::Read(Query::Len) => ("index", ResponseBody::Len { index, pairs: 0 }),
-            RequestBody::Read(Query::Select(_)) => {
-                self.1.requests.lock().unwrap().push("scan");
+            RequestBody::Read(Query::WatchRequest(_))
+            | RequestBody::ReadAt { query: Query::WatchRequest(_), .. } => {
+                self.1.requests.lock().unwrap().push("watch");
                 self.0.deliver_responses([Response { id, body: Err(Refusal::NotAllowed) }]);
                 return SendOutcome::Sent;
-            }
-            RequestBody::NodeInfo => {
-                let limits = Some(Limits::default());
-                ("limits", ResponseBody::NodeInfo(Box::new(NodeInfo { limits, ..NodeInfo::default() })))
             }
             _ => return SendOutcome::Sent,
         };
@@ -84,7 +71,7 @@ fn client_with_request_log() -> (Clerk, Arc<RequestLog>) {
     (clerk.with_deadline(ms(60_000)), seen)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_free_lock_and_its_release_take_one_request_each() {
     let (clerk, seen) = client_with_request_log();
     let lease = clerk.lease(DAY).await.unwrap();
@@ -96,21 +83,21 @@ async fn a_free_lock_and_its_release_take_one_request_each() {
         lease.campaign("d", "value").await.unwrap(),
         lease.permit("e", 3).await.unwrap(),
     ];
-    assert_eq!(seen.take_request_names(), "take take take take take-permit");
+    assert_eq!(seen.take_request_names(), "take take take take take");
     for lock in locks {
         lock.release().await.unwrap();
-        assert_eq!(seen.take_request_names(), "conditional");
+        assert_eq!(seen.take_request_names(), "release");
     }
 }
 
 #[tokio::test]
-async fn acquiring_a_held_lock_joins_its_wait_queue_after_one_failed_attempt() {
+async fn acquiring_a_held_lock_joins_its_wait_queue_with_one_request_and_then_watches() {
     let (clerk, seen) = client_with_request_log();
     let lease = clerk.lease(DAY).await.unwrap();
     seen.take_request_names();
     seen.is_taken.store(true, Ordering::Relaxed);
     assert!(lease.lock("a").await.is_err());
-    assert!(seen.take_request_names().starts_with("unmet store scan"));
+    assert_eq!(seen.take_request_names(), "join watch release");
 }
 
 #[tokio::test(start_paused = true)]
@@ -141,11 +128,33 @@ async fn a_short_wait_for_a_lock_outlasts_a_slow_disk_of_the_map_in_its_own_proc
 }
 
 #[tokio::test]
-async fn a_client_requests_the_limits_once_for_all_its_leases() {
+async fn a_lease_and_a_registration_take_one_request_each() {
     let (clerk, seen) = client_with_request_log();
     clerk.lease(DAY).await.unwrap();
-    assert_eq!(seen.take_request_names(), "open empty index limits");
+    assert_eq!(seen.take_request_names(), "open empty");
     clerk.within("other/").lease(DAY).await.unwrap();
     let _registered = clerk.register("key", "value", DAY).await.unwrap();
     assert_eq!(seen.take_request_names(), "empty store");
+}
+
+#[tokio::test]
+async fn a_lease_watches_a_bounded_number_of_locks() {
+    let (clerk, _) = client_with_request_log();
+    let (lease, mut locks) = (clerk.lease(DAY).await.unwrap(), Vec::new());
+    for number in 0..70 {
+        locks.push(lease.lock(number.to_string()).await.unwrap());
+    }
+
+    let runtime = clerk.renewal_runtime().unwrap();
+    let wait_for_watches = async |count: usize| {
+        let reached = async {
+            while runtime.metrics().num_alive_tasks() != 1 + count {
+                tokio::time::sleep(ms(10)).await;
+            }
+        };
+        tokio::time::timeout(ms(60_000), reached).await.unwrap();
+    };
+    wait_for_watches(64).await;
+    drop(locks);
+    wait_for_watches(0).await;
 }

@@ -67,7 +67,8 @@ use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, Reads, Turn, copy_to_bytes, random_u64, unexpected_response};
 use crate::kv::{
     CONDITIONS_MAX, Condition, ConditionalSelect, InternalSpace, KEYS_PER_READ_MAX, Keys, PartsOwner,
-    PrefixableKeys, SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, Versioned,
+    PrefixableKeys, SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, TransactionWriteStep,
+    Versioned,
 };
 use crate::wire::turn::KEY_RANGES_PER_TURN_MAX;
 
@@ -166,8 +167,6 @@ struct TransactionAttemptState {
     needed_check: bool,
     /// The caller's own conditions, from [`Attempt::when`].
     required: Vec<Condition>,
-    /// Whether the attempt pushes or finishes a job, and so may write the keys of queues.
-    uses_queues: bool,
     /// The buffered writes.
     written: WriteSet,
     /// Whether a read has found that an earlier read is out of date. The attempt then cannot commit.
@@ -229,7 +228,7 @@ impl TransactionAttemptState {
             transaction = transaction.when(condition);
         }
         for step in self.written.steps() {
-            transaction = if self.uses_queues && step.is_of_queue() {
+            transaction = if matches!(step, TransactionWriteStep::Perform { .. }) {
                 transaction.with_whole_parts(Transaction::new().with_step(step))
             } else {
                 transaction.with_step(step)
@@ -290,7 +289,7 @@ impl TransactionAttemptState {
     fn error_for_unmet(&self, condition: usize, current: u64) -> Option<Error> {
         let position = condition.checked_sub(self.read.len() + self.range_conditions.len())?;
         let is_of_job = |condition: &Condition| {
-            condition.held_lock().is_some_and(|(_, key, _)| InternalSpace::Queues.name_in(key).is_some())
+            condition.held_lock().is_some_and(|(_, key, _)| InternalSpace::Jobs.name_in(key).is_some())
         };
         if self.required.get(position).is_some_and(is_of_job) {
             return Some(Error::JobLost);
@@ -445,7 +444,6 @@ impl Attempt {
     /// Adds the conditions and steps of a queue, whose keys are whole. Returns what gets the version of the commit.
     pub(in crate::clerk) fn add_queue_parts(&self, mut parts: Transaction) -> Arc<OnceLock<u64>> {
         let mut state = self.lock_state();
-        state.uses_queues = true;
         for owner in parts.take_owners() {
             if !state.owners.iter().any(|known| Arc::ptr_eq(&known.0, &owner.0)) {
                 state.owners.push(owner);

@@ -21,9 +21,9 @@ use crate::clerk::machine::{CallId, ClientMachine};
 use crate::clerk::reads::check_key_length;
 use crate::clerk::{Clerk, Pending, Reads, unexpected_response};
 use crate::kv::{
-    CONDITIONS_MAX, ConditionalSelect, KEYS_PER_READ_MAX, LeaseKind, Limits, PrefixableKeys,
-    SELECT_RESPONSE_BYTES_MAX, SelectResult, SelectTarget, SelectedKey, Transacted, Transaction,
-    TransactionLimitError, Versioned, pushed_key,
+    CONDITIONS_MAX, ConditionalSelect, KEYS_PER_READ_MAX, Limits, PrefixableKeys, SELECT_RESPONSE_BYTES_MAX,
+    SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, TransactionLimitError, Versioned,
+    pushed_key,
 };
 use crate::wire::client::{Query, REQUEST_BYTES_MAX, ResponseBody};
 
@@ -102,18 +102,10 @@ impl Clerk {
         Ok(pushed_key(prefix.as_ref(), version, 0))
     }
 
-    /// Commits a transaction that renews the TTLs of a lease or a registration, ahead of this client's other writes. An
+    /// Commits a transaction that renews a lease, ahead of this client's other writes. An
     /// unknown outcome is not resolved, because the next renewal replaces this one.
     pub(in crate::clerk) async fn commit_renewal(&self, transaction: Transaction) -> Result<Transacted> {
-        self.resolving(Duration::ZERO)
-            .commit_with(ClientMachine::start_renewal, self.mark_as_lease(transaction))
-            .await
-    }
-
-    /// Marks a transaction that sets the TTLs of a lease or a registration. A private map removes the marked keys when it
-    /// is next opened, because their holders are gone. A cluster postpones their ends over an outage.
-    pub(in crate::clerk) fn mark_as_lease(&self, transaction: Transaction) -> Transaction {
-        transaction.with_lease_mark(if self.is_private() { LeaseKind::Private } else { LeaseKind::Remote })
+        self.resolving(Duration::ZERO).commit_with(ClientMachine::start_renewal, transaction).await
     }
 
     /// Checks `transaction` and commits it under this handle's prefix. `begin` enters it into the client's state
@@ -214,6 +206,19 @@ impl Clerk {
             (index, SelectResult::Values(values)) => Ok((index, values)),
             (_, other) => Err(unexpected_response(&other)),
         }
+    }
+
+    /// Reads any number of keys, in as few requests as their values allow.
+    pub(in crate::clerk) async fn get_all(&self, keys: &[Bytes]) -> Result<Vec<Option<Versioned>>> {
+        let (mut found, mut at_once) = (Vec::with_capacity(keys.len()), KEYS_PER_READ_MAX);
+        while let Some(next) = keys[found.len().min(keys.len())..].chunks(at_once).next() {
+            match self.get_many(next).await {
+                Err(Error::TooLarge(_)) if next.len() > 1 => at_once = next.len() / 2,
+                Ok((_, values)) if values.len() != next.len() => return Err(unexpected_response(&values)),
+                read => found.extend(read?.1),
+            }
+        }
+        Ok(found)
     }
 
     /// Runs a conditional read at this handle's consistency level. Returns the log index of the state that was read,

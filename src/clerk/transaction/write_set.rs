@@ -26,7 +26,7 @@ use crate::kv::{
 /// as the caller's order, because a clear drops the earlier steps on the keys in its range.
 #[derive(Debug, Default)]
 pub(in crate::clerk) struct WriteSet {
-    /// The clears and pushes, in the caller's order.
+    /// The clears, the pushes and the steps on queues, in the caller's order.
     on_ranges: Vec<TransactionWriteStep>,
     /// The steps on each key, in the caller's order, from the key's latest put or delete on.
     on_keys: BTreeMap<Bytes, Vec<TransactionWriteStep>>,
@@ -67,7 +67,9 @@ impl WriteSet {
                 self.on_keys.entry(key.clone()).or_default().push(step)
             }
             // An `Insert` is the step of `Attempt::push`. Its key is not known before the commit.
-            TransactionWriteStep::Insert { .. } => self.on_ranges.push(step),
+            TransactionWriteStep::Insert { .. } | TransactionWriteStep::Perform { .. } => {
+                self.on_ranges.push(step)
+            }
             TransactionWriteStep::Clear { keys } => {
                 self.on_keys.retain(|key, _| !keys.reaches(key));
                 self.on_ranges.push(step);
@@ -160,6 +162,7 @@ impl WriteSet {
                 // These steps leave the key's value and version as they are.
                 TransactionWriteStep::Touch { .. }
                 | TransactionWriteStep::Insert { .. }
+                | TransactionWriteStep::Perform { .. }
                 | TransactionWriteStep::Clear { .. } => continue,
             };
             found = new.map(|value| Versioned { value, version: 0 });

@@ -158,7 +158,13 @@ impl WatchCursor {
     /// Returns the request for the changes after the cursor. The member may wait up to `wait_ms` milliseconds for a
     /// change.
     pub fn next_request(&self, wait_ms: u32) -> WatchRequest {
-        WatchRequest { keys: self.keys.clone(), after: self.after, through: MirrorLoadProgress::All, wait_ms }
+        WatchRequest {
+            keys: self.keys.clone(),
+            after: self.after,
+            through: MirrorLoadProgress::All,
+            wait_ms,
+            awaits_job: false,
+        }
     }
 
     /// Moves the cursor to the index `until` in the log of a restored or new cluster, and returns the gap to report.
@@ -267,10 +273,20 @@ impl MirrorState {
     pub fn next_request(&self, wait_ms: u32) -> WatchRequest {
         let keys = self.keys.clone();
         match &self.loading {
-            Some((view, through)) => {
-                WatchRequest { keys, after: view.index, through: through.clone(), wait_ms: 0 }
-            }
-            None => WatchRequest { keys, after: self.shown.index, through: MirrorLoadProgress::All, wait_ms },
+            Some((view, through)) => WatchRequest {
+                keys,
+                after: view.index,
+                through: through.clone(),
+                wait_ms: 0,
+                awaits_job: false,
+            },
+            None => WatchRequest {
+                keys,
+                after: self.shown.index,
+                through: MirrorLoadProgress::All,
+                wait_ms,
+                awaits_job: false,
+            },
         }
     }
 

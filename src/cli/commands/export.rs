@@ -140,6 +140,9 @@ impl ExportItem {
                 Self::of_pair(key, value, version, ttl, read_at)
             }
             ExportedItem::LostKey(key) => Self::Lost(format!("the key \"{}\"", key.escape_ascii())),
+            ExportedItem::LostJobs(queue) => {
+                Self::Lost(format!("jobs of the queue \"{}\"", queue.escape_ascii()))
+            }
             ExportedItem::LostKeys { from, below: Some(below), .. } => Self::Lost(format!(
                 "the keys from \"{}\" to before \"{}\"",
                 from.escape_ascii(),
@@ -262,7 +265,7 @@ impl ExportSource {
                 let read = file.for_each(now_ms, |pair, ttl| {
                     let is_listed =
                         pair.key.starts_with(prefix) && is_internal(pair.key) == is_internal(prefix);
-                    if !is_listed && !pair.key.starts_with(&queues) {
+                    if !is_listed && !queues.iter().any(|queues| pair.key.starts_with(queues)) {
                         return take(ExportItem::Skipped);
                     }
                     take(ExportItem::of_pair(pair.key, pair.value, pair.version, ttl, read_at))
@@ -270,7 +273,8 @@ impl ExportSource {
                 read.map_err(backup::to_failure)??
             }
             Self::Recovered(found) => {
-                for prefix in [prefix, &queues_under(prefix)] {
+                let [queues, old_queues] = queues_under(prefix);
+                for prefix in [prefix, &queues, &old_queues] {
                     let read = found.for_each(prefix, |item| take(ExportItem::of_recovered(item, read_at)));
                     read.map_err(super::restore::to_failure)??;
                 }
@@ -286,7 +290,8 @@ async fn export_by_scan(
     prefix: &[u8],
     mut take: impl FnMut(ExportItem) -> Result<(), CliFailure>,
 ) -> Result<(), CliFailure> {
-    let mut pages = clerk.pages(Scan::prefix(prefix), true).followed_by(Keys::prefix(queues_under(prefix)));
+    let [queues, old_queues] = queues_under(prefix).map(Keys::prefix);
+    let mut pages = clerk.pages(Scan::prefix(prefix), true).followed_by(queues).followed_by(old_queues);
     let mut after = None;
     loop {
         let (page, ttls) =
@@ -306,9 +311,9 @@ async fn export_by_scan(
     }
 }
 
-/// Returns the start of the keys of the work queues whose names begin with `prefix`.
-fn queues_under(prefix: &[u8]) -> Bytes {
-    InternalSpace::Queues.key(prefix)
+/// Returns the starts of the keys of the work queues whose names begin with `prefix`, in today's layout and in that of 0.9.0.
+fn queues_under(prefix: &[u8]) -> [Bytes; 2] {
+    [InternalSpace::Jobs, InternalSpace::OldQueues].map(|space| space.key(prefix))
 }
 
 /// Returns the JSON lines for the pairs of `page`, of whose TTLs `left` is left by now.

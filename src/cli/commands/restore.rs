@@ -243,6 +243,7 @@ fn loss_json(loss: &Loss) -> Value {
     let mut object = serde_json::Map::new();
     match loss {
         Loss::Key(key) => insert_bytes_field(&mut object, "key", key),
+        Loss::Queue(name) => insert_bytes_field(&mut object, "queue", name),
         Loss::Keys { from, below, .. } => {
             insert_bytes_field(&mut object, "from", from);
             below.iter().for_each(|below| insert_bytes_field(&mut object, "below", below));

@@ -36,7 +36,7 @@ use std::time::{Duration, Instant};
 use raftmap::results::{Event, Scan};
 use raftmap::settings::Reads;
 use raftmap::storage::random::SplitMix64;
-use raftmap::{Attempt, Clerk, Error, InternalSpace, Keys, Transacted, Transaction, Versioned};
+use raftmap::{Attempt, Clerk, Error, InternalSpace, Keys, LockKeys, Transacted, Transaction, Versioned};
 use tokio::time::{sleep, timeout};
 
 use super::clients::TortureSharedState;
@@ -310,12 +310,13 @@ impl CoordinationWorkloads {
         while self.pause_and_is_running().await {
             let Ok(permit) = lease.permit("permits", 2).await else { continue };
 
-            // Each contender has a key in the semaphore's queue, and a permit's token is the version of its key. For
-            // example, if the queue has the versions 4, 7 and 9, only the tokens 4 and 7 may hold a permit.
+            // Each contender has a key with its token in the semaphore's queue. For example, if the queue has the
+            // tokens 4, 7 and 9, only 4 and 7 may hold a permit.
             let Ok(queue) = clerk.internal(InternalSpace::Locks).scan(Scan::prefix("permits/")).await else {
                 continue;
             };
-            if queue.pairs.get(1).is_some_and(|second| second.version < permit.token()) {
+            let own_key = LockKeys { prefix: "permits/".into() }.contender(permit.token());
+            if queue.pairs.get(1).is_some_and(|second| second.key < own_key) {
                 return Err(format!(
                     "a semaphore with two permits granted a third, with token {}",
                     permit.token()

@@ -55,6 +55,9 @@ pub struct WatchRequest {
     pub through: MirrorLoadProgress,
     /// How long the member may wait for a change if there is none yet (long polling).
     pub wait_ms: u32,
+    /// Whether a worker waits for a job of the queue that `keys` begin with. The response then has no changes. It comes once a job is
+    /// due, and to one worker for each job.
+    pub awaits_job: bool,
 }
 
 /// How much of the watched range a mirror has loaded.

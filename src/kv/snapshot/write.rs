@@ -118,15 +118,6 @@ impl SnapshotImage {
         self.machine.replace_tables(merged);
     }
 
-    /// Returns the keys that clients' leases hold, such as locks. The snapshot's content does not distinguish them from
-    /// other keys with a TTL.
-    pub(crate) fn keys_held_by_leases(
-        &self,
-        kind: crate::kv::LeaseKind,
-    ) -> impl Iterator<Item = crate::kv::LeasedKeyExpiry> {
-        self.machine.leased_keys(kind)
-    }
-
     /// Returns the snapshot's content for [`SnapshotDecoder`](crate::kv::SnapshotDecoder), in lazily built chunks of at
     /// most 64 KiB plus one record.
     ///

@@ -17,9 +17,11 @@
 //! `pair_records_bytes` and `table_record_bytes` are no footprints. They give the size of the data in a snapshot.
 
 use super::pairs::PairStore;
+use crate::kv::action::Action;
 use crate::kv::command::Request;
 use crate::kv::command_ref::{CommandRef, MapCommandKind};
-use crate::kv::encoded::StepKind;
+use crate::kv::encoded::{StepKind, TransactionStepRef};
+use crate::kv::jobs::{QueueKeys, QueuePart};
 use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
 use crate::kv::operation::WriteOperation;
@@ -35,6 +37,9 @@ pub(in crate::kv) const TTL_FOOTPRINT_BYTES: u64 = 160;
 const KEY_COPIES_PER_TTL: u64 = 2;
 /// The length of the longest number that an add step stores: a sign and 19 digits.
 const COUNTER_VALUE_DIGITS_MAX: u64 = 20;
+/// The most copies of its key, and the most further bytes, that an action stores. Both are those of a queue's first job, if it is delayed.
+const KEY_COPIES_PER_ACTION: usize = 7;
+const ACTION_FOOTPRINT_BYTES: u64 = 832;
 
 /// Returns the footprint of one pair.
 pub(in crate::kv) fn pair_footprint(key: &[u8], value: &[u8], has_ttl: bool) -> u64 {
@@ -117,7 +122,15 @@ impl WriteOperation<'_> {
                     + TTL_FOOTPRINT_BYTES
                     + COUNTER_VALUE_DIGITS_MAX
                     + key_copies * PUSHED_KEY_SUFFIX_DIGITS as u64;
-                transaction.steps().map(|step| key_copies * step.payload_bytes() as u64 + overhead).sum()
+                let growth = |step: TransactionStepRef<'_>| match step.verb {
+                    StepKind::Perform(action) if !action.stores_values() => 0,
+                    StepKind::Perform(_) => {
+                        (KEY_COPIES_PER_ACTION * step.key.len() + step.value.len()) as u64
+                            + ACTION_FOOTPRINT_BYTES
+                    }
+                    _ => key_copies * step.payload_bytes() as u64 + overhead,
+                };
+                transaction.steps().map(growth).sum()
             }
         }
     }
@@ -126,10 +139,23 @@ impl WriteOperation<'_> {
     pub(crate) fn stores_values(&self) -> bool {
         match self {
             Self::Command(command) => command.verb != MapCommandKind::Delete,
-            Self::Transaction(transaction) => transaction
-                .steps()
-                .any(|step| !matches!(step.verb, StepKind::Delete | StepKind::Clear(_) | StepKind::Touch)),
+            Self::Transaction(transaction) => transaction.steps().any(|step| match step.verb {
+                StepKind::Perform(action) => action.stores_values(),
+                verb => !matches!(verb, StepKind::Delete | StepKind::Clear(_) | StepKind::Touch),
+            }),
         }
+    }
+
+    /// Returns the keys of the queues to which the write pushes a job. Returns none if it also ends a job, and so only hands work on.
+    pub(crate) fn queues_lengthened(&self) -> impl Iterator<Item = &[u8]> {
+        let transaction = if let Self::Transaction(transaction) = self { Some(transaction) } else { None };
+        let ends_job =
+            |step: TransactionStepRef<'_>| matches!(step.verb, StepKind::Perform(Action::End { .. }));
+        let steps = transaction
+            .filter(|transaction| !transaction.steps().any(ends_job))
+            .into_iter()
+            .flat_map(|it| it.steps());
+        steps.filter(|step| matches!(step.verb, StepKind::Perform(Action::Push { .. }))).map(|step| step.key)
     }
 
     /// Returns whether the write has a touch step, which sets a key's TTL without writing its value.
@@ -185,7 +211,8 @@ impl StateMachine {
             let before = self.pairs.footprint_of(key)?;
             let after = trial.footprint_of(key)?;
             added += after.saturating_sub(before);
-            if after < before {
+            // Takes that are tried on one state all free the same place, but will each free another.
+            if after < before && !matches!(QueueKeys::parse(key), Some((_, QueuePart::Due))) {
                 freed.push(key.clone());
             }
         }
@@ -221,7 +248,7 @@ impl StateMachine {
                 }
                 trial.execute_command(command, version, &self.limits, &mut observer)?;
             }
-            Request::Transact { transact, .. } if !self.sessions.has_executed(transact.id) => {
+            Request::Transact { owner, transact } if !self.sessions.has_executed(transact.id) => {
                 let mut steps = transact.transaction.clone();
 
                 // Skip a transaction outside the limits. It will be aborted, and its conditions may count too
@@ -230,6 +257,7 @@ impl StateMachine {
                     conditions = std::mem::take(&mut steps.conditions);
                     let _aborted_adds_nothing = trial.transact_on_overlay(
                         &steps,
+                        *owner,
                         version,
                         self.log_time,
                         &self.limits,
@@ -245,7 +273,9 @@ impl StateMachine {
             | Request::Tick
             | Request::ShortTick { .. }
             | Request::Cancel { .. }
-            | Request::Resume { .. } => {}
+            | Request::Resume { .. }
+            | Request::EndPrivateLeases { .. }
+            | Request::ConvertJobs => {}
         }
 
         Ok(Trial { pairs: trial, changed, conditions })

@@ -41,16 +41,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use imbl::OrdMap;
 use raftmap_storage::table::{Direction, KeySpace, RECORD_OVERHEAD_BYTES, TableRecord};
 use smallvec::SmallVec;
 
-use super::key::CompactKey;
 use super::pairs::PairStore;
 use super::tree::PairTree;
 use crate::kv::command::{LogTime, Request};
+use crate::kv::internal::is_of_lease_lock_or_job;
 use crate::kv::layers::{LayeredSpace, MergedScan, ReadResult, StorageLayers};
-use crate::kv::leftovers::LeaseKind;
 use crate::kv::query::history::{KeyChangeObserver, KeyEffect};
 use crate::kv::snapshot::format::StoredPair;
 
@@ -73,7 +71,7 @@ pub(in crate::kv) fn max_keys_expired_by(request: &Request) -> usize {
     match request {
         Request::Tick => KEYS_EXPIRED_PER_TICK_MAX,
         Request::ShortTick { keys_max } => KEYS_EXPIRED_PER_TICK_MAX.min((*keys_max).into()),
-        Request::Resume { .. } => 0,
+        Request::Resume { .. } | Request::EndPrivateLeases { .. } | Request::ConvertJobs => 0,
         Request::Transact { transact, .. } => KEYS_EXPIRED_PER_WRITE_MAX + transact.transaction.steps.len(),
         Request::Open { .. } | Request::Close { .. } | Request::Write { .. } | Request::Cancel { .. } => {
             KEYS_EXPIRED_PER_WRITE_MAX
@@ -107,9 +105,6 @@ pub(in crate::kv) struct Ttls {
     pub(in crate::kv) set_count: u64,
     /// A lower bound of the keys in the queue. A floor that is too low costs a needless tick, but changes no outcome.
     pub(in crate::kv) floor: Bytes,
-    /// The keys that a client keeps alive by renewing their TTLs, such as locks, with their expiry times. See
-    /// [`leftovers`](crate::kv::leftovers). This is not replicated state.
-    pub(in crate::kv) leased: OrdMap<CompactKey, (LeaseKind, LogTime)>,
 }
 
 /// A TTL that a lookup has found.
@@ -153,7 +148,6 @@ impl Default for Ttls {
             key_bytes: 0,
             set_count: 0,
             floor: FLOOR_OF_EMPTY_QUEUE,
-            leased: OrdMap::new(),
         }
     }
 }
@@ -211,14 +205,11 @@ impl Ttls {
         expires_at: Option<LogTime>,
         index: Option<u64>,
     ) {
-        // Take the old TTL out of the queue. The key stops being leased, unless the caller marks it again.
+        // Take the old TTL out of the queue.
         if let Some(previous) = previous {
             self.queue.remove(&queue_key(previous, key), &[], index);
             self.count = self.count.saturating_sub(1);
             self.key_bytes = self.key_bytes.saturating_sub(key.len() as u64);
-            if self.leased.contains_key(key) {
-                self.leased.remove(key);
-            }
         }
         if self.count == 0 {
             self.floor = FLOOR_OF_EMPTY_QUEUE;
@@ -325,12 +316,6 @@ impl PairStore {
         resident.tree_mut(KeySpace::ExpiryQueue).put(record(&queue_key, &[]));
     }
 
-    /// Records that the TTL of `key`, which ends at `expires_at`, belongs to a client's lease. Setting the TTL again
-    /// undoes this.
-    pub(in crate::kv) fn mark_leased(&mut self, kind: LeaseKind, key: &[u8], expires_at: LogTime) {
-        Arc::make_mut(&mut self.ttls).leased.insert(CompactKey::copy(key), (kind, expires_at));
-    }
-
     /// Returns the earliest expiry time, or `None` if no key has a TTL. This reads no table, so with layers the result
     /// is only a lower bound.
     pub(in crate::kv) fn earliest_expiry(&self) -> Option<LogTime> {
@@ -411,34 +396,60 @@ impl PairStore {
         Ok(())
     }
 
-    /// Removes up to `keys_max` of the pairs that have expired by `now`, earliest first, and tells `observer` of each.
-    #[inline]
+    /// Removes up to `keys_max` of the pairs that have expired by `now`, earliest first, and tells `observer` of each. Returns their
+    /// number. Stops at a key whose expiry may have [consequences](crate::kv::expiry), removes only its TTL, and returns both too.
     pub(in crate::kv) fn remove_expired(
         &mut self,
         now: LogTime,
         keys_max: usize,
         observer: &mut impl KeyChangeObserver,
-    ) -> ReadResult<()> {
-        if !self.may_have_expired_keys(now) {
-            return Ok(());
-        }
+    ) -> ReadResult<(usize, Option<(Bytes, LogTime)>)> {
+        let mut expired = ExpiredKeys { queue_keys: Vec::new(), floor: FLOOR_OF_EMPTY_QUEUE };
+        let mut keys_max = keys_max;
+        self.walk_queue(now, |queue_key| {
+            let is_taken = expired.offer(queue_key, now, keys_max);
+            if is_of_lease_lock_or_job(split_queue_key(queue_key).1) {
+                keys_max = 0;
+            }
+            is_taken
+        })?;
 
-        let ExpiredKeys { queue_keys, floor } = self.find_expired(now, keys_max)?;
-        let expires_unreadable = self.layers.as_ref().is_some_and(|layers| layers.expires_unreadable);
-        for (expires_at, key) in queue_keys.iter().map(|key| split_queue_key(key)) {
+        let (mut removed, mut next) = (0, None);
+        for queue_key in &expired.queue_keys {
             sometimes!("a key expired");
-            match self.remove_pair(key) {
-                // A key with a TTL exists. Only the length of its value is unknown, and stays in the map's size.
-                Err(error) if expires_unreadable && error.is_damage() => {
-                    self.remove_existing_pair(key, 0, false)
-                }
-                removed => _ = removed?,
+            let (expires_at, key) = split_queue_key(queue_key);
+            if is_of_lease_lock_or_job(key) {
+                next = Some((queue_key.slice_ref(key), expires_at));
+            } else {
+                self.remove_expired_pair(key, observer)?;
+                removed += 1;
             }
             self.replace_expiry(key, Some(expires_at), None);
-            observer(key, KeyEffect::Expired);
         }
 
-        Arc::make_mut(&mut self.ttls).floor = floor;
+        Arc::make_mut(&mut self.ttls).floor = expired.floor;
+        Ok((removed, next))
+    }
+
+    /// Returns whether a pair expires even if it lies in a damaged block.
+    pub(in crate::kv) fn expires_unreadable(&self) -> bool {
+        self.layers.as_ref().is_some_and(|layers| layers.expires_unreadable)
+    }
+
+    /// Removes a pair whose TTL has ended, and tells `observer`. The caller removes the TTL.
+    pub(in crate::kv) fn remove_expired_pair(
+        &mut self,
+        key: &[u8],
+        observer: &mut impl KeyChangeObserver,
+    ) -> ReadResult<()> {
+        match self.remove_pair(key) {
+            // A key with a TTL exists. Only the length of its value is unknown, and stays in the map's size.
+            Err(error) if self.expires_unreadable() && error.is_damage() => {
+                self.remove_existing_pair(key, 0, false)
+            }
+            removed => _ = removed?,
+        }
+        observer(key, KeyEffect::Expired);
         Ok(())
     }
 

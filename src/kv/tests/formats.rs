@@ -201,3 +201,44 @@ fn damaged_proposals_are_refused_or_harmless() {
         }
     }
 }
+
+#[test]
+fn actions_match_their_golden_bytes() {
+    assert_golden_bytes(proposal(Request::EndPrivateLeases { spares: true }), "fbe803 08 01");
+    assert_golden_bytes(proposal(Request::ConvertJobs), "fbe803 09");
+
+    let check = |action, expected: &str| {
+        let step = Transaction::new().perform(action, bytes("k"), bytes("v"));
+        let expected = format!("fbe803 04 {OWNER} fb2c01 07 05 00 01 08 01 6b 01 76 {expected}");
+        assert_golden_bytes(proposal(transact(SessionId(300), (7, 5), step)), &expected);
+    };
+    let lease = LeaseTerms { id: 9, ttl_ms: 1_000, is_private: true };
+    check(Action::Renew(lease), "00 09 fbe803 01");
+    check(Action::Claim(lease), "01 09 fbe803 01");
+    for (number, if_taken) in
+        [IfTaken::Leave, IfTaken::Wait, IfTaken::WaitForSamePermits].into_iter().enumerate()
+    {
+        check(Action::Acquire { lease, permits: 3, if_taken }, &format!("02 09 fbe803 01 03 0{number}"));
+    }
+    check(Action::Release { lease: 9, token: 4 }, "03 09 04");
+    check(Action::Push { delay_ms: 1, priority: 128, unix_ms: 2 }, "04 01 80 02");
+    check(Action::Take { lease, attempts_max: 20, unix_ms: 2 }, "05 09 fbe803 01 14 02");
+
+    use Ending::*;
+    let endings = [Done, Retry(None), Retry(Some(8)), Fail, Release, Pass, Undo, Revive];
+    for (ending, hex) in endings.into_iter().zip(["00", "0100", "010108", "02", "03", "04", "05", "06"]) {
+        check(Action::End { job: 7, ending, unix_ms: 2 }, &format!("06 07 {hex} 02"));
+    }
+    let (source, position, is_forced, delay_ms) = (1, 2, true, Some(3));
+    let import = JobImport {
+        source,
+        position,
+        is_forced,
+        delay_ms,
+        priority: 4,
+        attempts: 5,
+        unix_ms: 6,
+        reason_bytes: 1,
+    };
+    check(Action::Import(import), "07 01 02 01 0103 04 05 06 01");
+}

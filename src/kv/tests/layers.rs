@@ -14,8 +14,8 @@ use super::naive::Model;
 use super::*;
 
 /// A map that blocks, and the directory of its tables.
-struct LayeredMap {
-    map: StateMachine,
+pub(super) struct LayeredMap {
+    pub(super) map: StateMachine,
     dir: TableDir<ModelFs>,
     fs: ModelFs,
     /// A resident copy that a job has loaded, and that the map has not adopted yet.
@@ -23,7 +23,7 @@ struct LayeredMap {
 }
 
 impl LayeredMap {
-    fn new(limits: Limits, cache_bytes: u64) -> Self {
+    pub(super) fn new(limits: Limits, cache_bytes: u64) -> Self {
         let (fs, path) = (ModelFs::new(1), Path::new("/data"));
         fs.create_dir_all(path).unwrap();
         let dir = TableDir::new(fs.clone(), path, DiskId([1; 16]), BlockCache::new(cache_bytes))
@@ -80,7 +80,7 @@ impl LayeredMap {
     }
 
     /// Returns whether the map was restarted.
-    fn change_layers_at_random(&mut self, rng: &mut SplitMix64) -> bool {
+    pub(super) fn change_layers_at_random(&mut self, rng: &mut SplitMix64) -> bool {
         match rng.below(40) {
             0..4 => self.freeze(),
             4..8 => self.flush(),
@@ -488,7 +488,10 @@ fn pages_counts_and_clears_jump_over_internal_keys_in_memory_and_in_tables() {
 
 #[test]
 fn an_internal_contender_and_the_tables_record_that_counts_it_match_their_golden_bytes() {
-    let (key, value) = (InternalSpace::Locks.key(b"job/"), contender_value(258, b"here"));
+    let (key, value) = (
+        InternalSpace::Locks.key(b"job/"),
+        Contender { permits: 258, waits: false, published: b"here" }.encode(),
+    );
     assert_eq!((&key[..], &value[..]), (&b"\xff\xffraftmap\xc1ljob/"[..], &b"\x01\x02here"[..]));
 
     let mut layered = LayeredMap::new(Limits::default(), 0);

@@ -11,6 +11,7 @@ mod model;
 mod naive;
 mod pages;
 mod plain;
+mod property;
 mod read_snapshots;
 mod scans;
 mod sessions;

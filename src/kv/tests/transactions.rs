@@ -149,6 +149,8 @@ fn every_transaction_result_round_trips_through_the_session_cache() {
         AbortReason::TooLong,
         AbortReason::TooMany,
         AbortReason::Outside,
+        AbortReason::LeaseEnding,
+        AbortReason::QueueUsed,
     ];
     // It does not compile as long as one is missing above.
     let _complete = |reason: AbortReason| match reason {
@@ -156,7 +158,9 @@ fn every_transaction_result_round_trips_through_the_session_cache() {
         | AbortReason::Overflow
         | AbortReason::TooLong
         | AbortReason::TooMany
-        | AbortReason::Outside => (),
+        | AbortReason::Outside
+        | AbortReason::LeaseEnding
+        | AbortReason::QueueUsed => (),
     };
     let results = reasons.map(|why| aborted(7, why)).into_iter();
     let unmet = Ok(Transacted::Unmet { condition: 3, current: 9 });
@@ -367,13 +371,17 @@ fn many_keys_that_expire_at_once_are_removed_over_several_entries() {
 /// Stored logs have the older forms, so their results must never change.
 #[test]
 fn each_form_of_taking_a_free_permit_counts_its_own_contenders() {
-    use crate::kv::{InternalSpace, contender_value};
+    use crate::kv::{Contender, InternalSpace};
 
     let (of_user, internal) = (Bytes::from("jobs/"), InternalSpace::Locks.key(b"jobs/"));
     let join = |queue: &Bytes, permits| {
-        Transaction::new().push_for(queue, contender_value(permits, b""), Duration::MAX)
+        Transaction::new().push_for(
+            queue,
+            Contender { permits, waits: false, published: b"" }.encode(),
+            Duration::MAX,
+        )
     };
-    let check = |ahead: &[(&Bytes, u32)], in_the_way: [Option<u64>; 3]| {
+    let check = |ahead: &[(&Bytes, u16)], in_the_way: [Option<u64>; 3]| {
         let forms = [(&internal, &internal), (&of_user, &internal), (&of_user, &of_user)];
         for ((counted, pushed_to), expected) in forms.into_iter().zip(in_the_way) {
             let mut log = Log::new(Limits::default());

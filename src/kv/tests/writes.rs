@@ -138,7 +138,7 @@ fn applying_an_encoded_entry_equals_applying_its_decoded_proposal() {
     }
     assert_eq!(one.map.digest().unwrap(), other.map.digest().unwrap());
     let next = other.next_position();
-    assert!(other.map.apply_bytes(next, &[1, 9], |_, _| {}).is_err());
+    assert!(other.map.apply_bytes(next, &[1, 99], |_, _| {}).is_err());
     assert_eq!(
         one.map.digest().unwrap(),
         other.map.digest().unwrap(),

@@ -4,9 +4,8 @@
 //! A program may have to take a lock before it deletes keys, and taking a lock is a write. If a full map refused that
 //! write, the program could never make space.
 //!
-//! The leader recognizes such a write only by its *shape*, the steps of its transaction, and other writes may have the
-//! same shape. So the more common a shape is, the smaller its *share* of the headroom. A cache or a queue that has
-//! filled the map and its own share still leaves space for a lock:
+//! The more common a kind of write is, the smaller its *share* of the headroom. A cache or a queue that has filled the map and its own
+//! share still leaves space for a lock:
 //!
 //! ```text
 //! bound                                                 bound + headroom
@@ -14,7 +13,8 @@
 //!   0                         1/2             3/4               1
 //! ```
 //!
-//! A *claim* stores a key with a TTL, on a condition about that key. A *campaign* enters an election, which is a lock
+//! A *claim* is one of a lease, or stores a key with a TTL on a condition about that key, as Redis clients do.
+//! A *campaign* enters an election, which is a lock
 //! with a value.
 //!
 //! For example, a quota of 16 MiB has a headroom of 1 MiB. Plain puts are refused from 16 MiB on, claims from 16.5 MiB,
@@ -22,10 +22,7 @@
 
 use super::kinds::{Bound, BoundKind, Bounds, PerBound};
 use super::quota::QUOTA_OVERRUN_DIVISOR;
-use crate::kv::{
-    Condition, FootprintGrowth, Request, TransactionWriteStep, WriteConditionState, is_internal,
-    split_contender_value,
-};
+use crate::kv::{Action, Condition, FootprintGrowth, Request, TransactionWriteStep, WriteConditionState};
 
 /// The headroom is the bound divided by this number, but within [`HEADROOM_BYTES_MIN`] and [`HEADROOM_BYTES_MAX`].
 const HEADROOM_DIVISOR: u64 = 16;
@@ -163,10 +160,10 @@ impl Headroom {
 /// How much of the headroom a write may fill. The discriminant is the number of quarters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeadroomShare {
-    /// For a claim, which is also how Redis clients lock; for a TTL on an existing key; for a delayed retry of a job;
+    /// For a claim, which is also how Redis clients lock; for a TTL on an existing key; for the reason of a failed job;
     /// and for a write whose conditions will probably fail.
     Half = 2,
-    /// For a campaign in an election, for an item that is pushed with a TTL, and for taking a job.
+    /// For a campaign in an election, and for taking or ending a job.
     ThreeQuarters = 3,
     /// For a lock, and for a permit of a semaphore.
     All = 4,
@@ -183,23 +180,21 @@ impl HeadroomShare {
         if is_harmless { Some(Self::Half) } else { None }
     }
 
-    /// Returns the share of a write that has the shape of a lock, a campaign or a claim. Returns `None` for any other
-    /// write.
+    /// Returns the share of a write on a lock or a job, or of a claim. Returns `None` for any other write.
     pub(super) fn of_shape(request: &Request) -> Option<Self> {
         let Request::Transact { transact, .. } = request else { return None };
         let (conditions, steps) = transact.transaction.parts();
 
         match steps {
-            // The client takes a lock by inserting a key with a TTL under the lock's name and a slash. The oldest key
-            // there holds the lock. A campaign does the same, but stores the candidate's value, while a lock's value is
-            // empty.
-            [TransactionWriteStep::Insert { prefix, value, ttl_ms: Some(_) }]
-                if prefix.ends_with(b"/") && value.len() <= HEADROOM_LOCK_VALUE_BYTES_MAX =>
+            [TransactionWriteStep::Perform { action, value, .. }]
+                if matches!(**action, Action::Acquire { .. } | Action::Claim(_)) =>
             {
-                let published = if is_internal(prefix) { split_contender_value(value).1 } else { value };
-                Some(if published.is_empty() { Self::All } else { Self::ThreeQuarters })
+                match **action {
+                    _ if value.len() > HEADROOM_LOCK_VALUE_BYTES_MAX => None,
+                    Action::Claim(_) => Some(Self::Half),
+                    _ => Some(if value.is_empty() { Self::All } else { Self::ThreeQuarters }),
+                }
             }
-            // A claim has a condition on the key that it stores.
             [TransactionWriteStep::Put { key, value, ttl_ms: Some(_) }]
                 if value.len() <= HEADROOM_LOCK_VALUE_BYTES_MAX =>
             {
@@ -208,18 +203,15 @@ impl HeadroomShare {
                 );
                 if is_guarded { Some(Self::Half) } else { None }
             }
-            // A worker must be able to take the jobs that have filled the map. Only a push has an insert.
-            [_, _, ..]
-                if steps.iter().all(|step| {
-                    step.is_of_queue() && !matches!(step, TransactionWriteStep::Insert { .. })
-                }) =>
-            {
-                // What a delayed retry stores stays for long, and must leave room for the takes.
-                let stays =
-                    steps.iter().any(|step| matches!(step, TransactionWriteStep::Put { ttl_ms: None, .. }));
-                Some(if stays { Self::Half } else { Self::ThreeQuarters })
-            }
-            _ => None,
+            // A worker must be able to take and end the jobs that have filled the map. Reasons stay, and must leave room for that.
+            _ => steps.iter().try_fold(Self::ThreeQuarters, |share, step| match step {
+                TransactionWriteStep::Perform { action, value, .. }
+                    if matches!(**action, Action::Take { .. } | Action::End { .. }) =>
+                {
+                    Some(if value.is_empty() { share } else { Self::Half })
+                }
+                _ => None,
+            }),
         }
     }
 }

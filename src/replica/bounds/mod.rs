@@ -32,7 +32,7 @@ use raftmap_storage::types::Index;
 
 pub(super) use self::current::Disks;
 use self::headroom::Headrooms;
-use self::kinds::{Bounds, PerBound};
+use self::kinds::{Bound, Bounds, PerBound};
 use self::near::NearWrite;
 use self::quota::AutomaticQuota;
 pub(super) use self::quota::{Resources, Voter};
@@ -48,6 +48,10 @@ use crate::wire::quota::{Quota, QuotaSource};
 
 /// The assumed growth of the map per byte of log, for an earlier leader's entries that are not applied yet.
 const MAP_GROWTH_PER_LOG_BYTE: u64 = 4;
+/// The share of the quota from which a long queue takes no more jobs.
+const BACKLOG_QUOTA_PERCENT: u64 = 80;
+/// A queue is long if its jobs take more than the quota divided by this number.
+const BACKLOG_QUOTA_DIVISOR: u64 = 16;
 
 /// The facts about the rest of the replica that [`WriteBounds`] needs, at the moment of a call.
 #[derive(Clone, Copy)]
@@ -160,6 +164,7 @@ impl WriteBounds {
     ) -> Result<Verdict, Refusal> {
         let amplifies = self.check_can_be_applied(view, write.operation)?;
         let bounds = self.current(view);
+        check_backlog(view.map, write.operation, &bounds)?;
         let estimate = estimate_growth(write.operation, &bounds);
 
         // An earlier leader's entries have no reservations. Until they are applied, estimate their growth from the size
@@ -214,6 +219,18 @@ impl WriteBounds {
     pub(super) fn release_through(&mut self, index: Index) {
         self.reservations.release_through(index);
     }
+}
+
+/// Refuses a push to a long queue on a nearly full map. The rest of the quota is for the writes that cannot wait, such as sessions.
+#[inline]
+fn check_backlog(map: &StateMachine, operation: WriteOperation<'_>, bounds: &Bounds) -> Result<(), Refusal> {
+    let Some(Bound { used, limit, .. }) = bounds.quota else { return Ok(()) };
+    let mark = limit / 100 * BACKLOG_QUOTA_PERCENT;
+    let is_long = |queue| map.queue_footprint(queue).is_ok_and(|bytes| bytes > limit / BACKLOG_QUOTA_DIVISOR);
+    if used > mark && operation.queues_lengthened().any(is_long) {
+        return Err(Refusal::AtQuota { used, quota: mark, set_by: QuotaSource::Backlog });
+    }
+    Ok(())
 }
 
 /// Returns the most bytes that `operation` can add to each bound, without reading the map.

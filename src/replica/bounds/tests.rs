@@ -161,9 +161,11 @@ fn is_refused_for_disk(result: &Result<(), Refusal>) -> bool {
 }
 
 fn lock(name: &'static str) -> Transaction {
-    let step =
-        crate::kv::TransactionWriteStep::Insert { prefix: name.into(), value: "".into(), ttl_ms: Some(9) };
-    Transaction::from_steps(vec![step])
+    use crate::kv::{Action, IfTaken, LeaseTerms, LockKeys};
+
+    let lease = LeaseTerms { id: 1, ttl_ms: 9, is_private: false };
+    let acquire = Action::Acquire { lease, permits: 1, if_taken: IfTaken::Wait };
+    Transaction::new().perform(acquire, LockKeys::of(name.as_bytes()).prefix, "".into())
 }
 
 #[test]

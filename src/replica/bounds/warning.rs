@@ -55,6 +55,7 @@ fn log_warning(Bound { used, limit, set_by }: Bound) {
         }
         QuotaSource::Setting
         | QuotaSource::Ttls
+        | QuotaSource::Backlog
         | QuotaSource::Member { .. }
         | QuotaSource::Process { .. }
         | QuotaSource::Disk { .. } => {

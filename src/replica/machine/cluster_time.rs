@@ -20,7 +20,7 @@ use std::time::Duration;
 use raftmap_storage::types::{NodeId, Term};
 
 use super::{Replica, ReplicaEnvironment};
-use crate::kv::{LogTime, Proposal};
+use crate::kv::{LogTime, Proposal, Request};
 use crate::raft::Raft;
 use crate::replica::membership::Membership;
 use crate::replica::membership::files::StateFileWrite;
@@ -256,10 +256,11 @@ impl Replica {
         let at = self.present_log_time();
         let ages_sessions = self.map.sessions_len() > 0
             && outage.as_millis() > (self.map.limits().session_ttl_ms / SESSION_TTL_DIVISOR).into();
-        if ages_sessions || self.map.has_leased_keys() {
+        if ages_sessions || self.map.may_have_leases() {
             self.propose_open_span(effects);
             // If their TTLs lie in a damaged block, the leases expire in real time.
-            if let Err(refusal) = self.append_proposal(Proposal { at, request: self.map.resume_request() })
+            if let Err(refusal) =
+                self.append_proposal(Proposal { at, request: Request::Resume { leased: Vec::new() } })
                 && refusal.damage().is_none()
             {
                 return Err(refusal);

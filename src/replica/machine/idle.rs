@@ -47,6 +47,7 @@ impl Replica {
             || self.shutdown.is_some()
             || self.run.is_handing_over()
             || self.run.is_cleaning_up()
+            || self.is_converting_jobs()
             || self.is_unsure_of_time()
             || self.membership.needs_next_tick()
             || !self.member_requests.is_empty()

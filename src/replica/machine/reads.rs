@@ -30,6 +30,7 @@ pub(super) mod cold_reads;
 pub(super) mod lending;
 mod parked;
 pub(super) mod stamps;
+mod takers;
 pub(super) mod watches;
 
 use std::time::Duration;
@@ -174,7 +175,7 @@ impl Replica {
     /// Returns whether a leader may serve reads. This is stricter than `is_in_serving_cluster`: the cluster must also
     /// have its id, and a private map must have finished its cleanup. `why_not_serving` is `None` if membership has no
     /// objection.
-    fn serves_as_leader(&self) -> bool {
+    pub(super) fn serves_as_leader(&self) -> bool {
         self.membership.why_not_serving(&self.raft).is_none() && !self.awaits_cleanup()
     }
 
@@ -303,6 +304,11 @@ impl Replica {
         {
             responses.push((client, Response { id, body: Err(refusal) }));
             return SCAN_PAGE_READ_COST;
+        }
+
+        if let Err(refusal) = self.check_read_of_old_jobs(&read.query) {
+            responses.push((client, Response { id, body: Err(refusal) }));
+            return 1;
         }
 
         let query = match read.query {

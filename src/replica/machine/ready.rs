@@ -150,6 +150,7 @@ impl Replica {
     fn start_jobs_and_answer_reads(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
         self.maybe_snapshot(effects);
         self.maintain_tables(effects);
+        self.advance_job_conversion(now);
         self.answer_reads(now, effects);
     }
 
@@ -162,12 +163,13 @@ impl Replica {
                 && self.cold_reads.has_idle_reader(self.tables.sizes().readers));
 
         // In this order: entries can be applied; a compaction can go on; reads can be answered; a watch has changes
-        // to report; a new leader can ask for the time; damage has led to a no-op.
+        // to report; a new leader can ask for the time; jobs are being converted; damage has led to a no-op.
         self.raft.has_entries_to_apply()
             || self.compaction.has_work_left(&self.tables, &self.raft)
             || (has_reads && !self.holds_back_reads())
             || self.watches.has_woken()
             || self.may_ask_for_time()
+            || (self.is_converting_jobs() && self.raft.has_ready())
             || (self.tables.damage().is_some() && self.is_sole_member() && self.raft.has_ready())
     }
 

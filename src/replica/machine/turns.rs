@@ -281,7 +281,9 @@ fn keys_being_measured(cold_reads: &ColdReads) -> KeySet {
             | kv::Request::Tick
             | kv::Request::ShortTick { .. }
             | kv::Request::Cancel { .. }
-            | kv::Request::Resume { .. } => {}
+            | kv::Request::Resume { .. }
+            | kv::Request::EndPrivateLeases { .. }
+            | kv::Request::ConvertJobs => {}
         }
     }
     keys
@@ -298,8 +300,7 @@ fn keys_changed_by(request_body: &RequestBody) -> KeySet {
     changed
 }
 
-/// Adds the keys whose versions `transaction` may change. A new TTL changes no version, so the renewal of a lock is
-/// never held back.
+/// Adds the keys whose versions `transaction` may change. A new TTL changes no version.
 fn add_changed_keys(changed: &mut KeySet, transaction: &Transaction) {
     let (_conditions, steps) = transaction.parts();
     for step in steps {
@@ -311,7 +312,11 @@ fn add_changed_keys(changed: &mut KeySet, transaction: &Transaction) {
             | TransactionWriteStep::Replace { key, .. } => changed.add_key(key.clone()),
             TransactionWriteStep::Insert { prefix, .. } => changed.add_range(pushed_keys_range(prefix)),
             TransactionWriteStep::Clear { keys } => changed.add_range(keys.clone()),
-            TransactionWriteStep::Touch { .. } => {}
+            // No turn has the keys of locks and jobs.
+            TransactionWriteStep::Perform { key, .. } if !kv::is_internal(key) => {
+                changed.add_key(key.clone())
+            }
+            TransactionWriteStep::Touch { .. } | TransactionWriteStep::Perform { .. } => {}
         }
     }
 }

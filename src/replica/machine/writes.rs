@@ -145,7 +145,9 @@ impl Replica {
             | kv::Request::Tick
             | kv::Request::ShortTick { .. }
             | kv::Request::Cancel { .. }
-            | kv::Request::Resume { .. } => return,
+            | kv::Request::Resume { .. }
+            | kv::Request::EndPrivateLeases { .. }
+            | kv::Request::ConvertJobs => return,
         };
         let queued = QueuedWriteRequest { origin, writes };
 

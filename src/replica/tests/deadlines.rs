@@ -1,5 +1,6 @@
 //! TTLs as deadlines: through an outage, beside wrong clocks, and while the removal of keys lags behind.
 
+use super::private::claim;
 use super::*;
 use crate::kv::{
     Condition, ConditionalSelect, Keys, ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse,
@@ -115,10 +116,7 @@ impl TestCluster {
 fn an_outage_ends_ttls_but_no_lease_and_no_session() {
     let (mut cluster, session) = timed_cluster();
     cluster.transact(session, Transaction::new().put_for("token", "", HOUR).put_for("later", "", 3 * HOUR));
-    cluster.transact(
-        session,
-        Transaction::new().put_for("lock", "", 5 * SECOND).with_lease_mark(crate::kv::LeaseKind::Remote),
-    );
+    cluster.transact(session, claim("lock", "", 5 * SECOND, false));
 
     cluster.pause_all([2 * HOUR; 3]);
     assert_eq!(["token", "later", "lock"].map(|key| cluster.finds(key)), [false, true, true]);
@@ -192,8 +190,9 @@ fn a_scan_or_a_write_that_would_meet_an_overdue_key_waits_for_its_removal() {
     let checks: [Check; 6] = [
         |cluster, _| {
             let (keys, through) = (Keys::prefix("t"), crate::kv::MirrorLoadProgress::Nothing);
-            let load =
-                Query::WatchRequest(crate::kv::WatchRequest { keys, after: 0, through, wait_ms: 0 }.into());
+            let load = Query::WatchRequest(
+                crate::kv::WatchRequest { keys, after: 0, through, wait_ms: 0, awaits_job: false }.into(),
+            );
             let loaded = cluster.call_patiently(&RequestBody::Read(load));
             matches!(loaded, ResponseBody::WatchResponse(loaded) if loaded.page.as_ref().unwrap().pairs.is_empty())
         },
@@ -246,10 +245,7 @@ fn on_a_full_disk_every_kind_of_read_misses_expired_keys_and_finds_leases() {
     replica.keep_own_time(WallClockMapping::begin_run(None, (Term(0), Index(0)), None, reading));
     let session = cluster.open_session(0);
     cluster.store_backlog(session);
-    cluster.transact(
-        session,
-        Transaction::new().put_for("lock", "", 5 * SECOND).with_lease_mark(crate::kv::LeaseKind::Remote),
-    );
+    cluster.transact(session, claim("lock", "", 5 * SECOND, false));
 
     cluster.step(0, ReplicaInput::NoSpace(true));
     cluster.run_ticks(800);

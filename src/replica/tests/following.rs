@@ -4,8 +4,13 @@ use super::*;
 use crate::kv::{Keys, MirrorLoadProgress, WatchRequest, WatchResponse};
 
 pub(super) fn watch_request(prefix: &str, after: u64) -> RequestBody {
-    let watch =
-        WatchRequest { keys: Keys::prefix(prefix), after, through: MirrorLoadProgress::All, wait_ms: 5_000 };
+    let watch = WatchRequest {
+        keys: Keys::prefix(prefix),
+        after,
+        through: MirrorLoadProgress::All,
+        wait_ms: 5_000,
+        awaits_job: false,
+    };
     RequestBody::ReadAt { at_least: Index(after), query: Query::WatchRequest(watch.into()) }
 }
 

@@ -1,7 +1,7 @@
 //! A private map: the cleanup after earlier runs, sessions that never expire, and its log time.
 
 use super::*;
-use crate::kv::{Transact, Transaction};
+use crate::kv::{Action, LeaseTerms, Transact, Transaction};
 use crate::replica::machine::PrivateRun;
 use crate::replica::machine::{BootId, ClockReading, WallClockMapping};
 
@@ -19,6 +19,12 @@ pub(super) fn sole_voter(limits: Limits) -> TestCluster {
     raft.bootstrap(ClusterId([9; 16]), limits.encode().unwrap().into(), id).expect("valid");
     let config = replica_config(&StaticMembership { voters }, None);
     TestCluster::from_replicas(vec![replica_from_setup(&NodeSetup::empty(1), raft, limits, config)])
+}
+
+/// Returns the transaction that claims `key` for a lease.
+pub(super) fn claim(key: &'static str, value: &'static str, ttl: Duration, is_private: bool) -> Transaction {
+    let lease = LeaseTerms { id: 1, ttl_ms: ttl.as_millis() as u32, is_private };
+    Transaction::new().perform(Action::Claim(lease), key.into(), value.into())
 }
 
 fn private_map() -> TestCluster {
@@ -97,10 +103,7 @@ fn a_private_map_closes_all_sessions_and_deletes_leased_keys_at_its_next_open() 
     let limits = Limits { sessions: sample!(20_000, Limits::default().sessions), ..Limits::default() };
     let mut cluster = sole_voter(limits);
     let session = cluster.open_session(0);
-    cluster.commit(
-        session,
-        Transaction::new().put_for("lock", "", HOUR).with_lease_mark(crate::kv::LeaseKind::Private),
-    );
+    cluster.commit(session, claim("lock", "", HOUR, true));
     cluster.commit(session, Transaction::new().put_for("user", "", HOUR));
     while cluster.map().sessions_len() < limits.sessions as usize {
         let (replica, effects) = &mut cluster.nodes[0];
@@ -129,10 +132,7 @@ fn a_spared_lease_outlasts_all_later_opens_and_ends_with_its_ttl() {
     for is_shared in [false, true] {
         let mut cluster = sole_voter(Limits { sessions: 1, ..Limits::default() });
         let session = cluster.open_session(0);
-        cluster.commit(
-            session,
-            Transaction::new().put_for("lock", "", HOUR).with_lease_mark(crate::kv::LeaseKind::Private),
-        );
+        cluster.commit(session, claim("lock", "", HOUR, true));
         let lock = |cluster: &TestCluster| cluster.map().get(b"lock").unwrap();
         let (before, end) = (lock(&cluster), cluster.map().next_key_expiry());
 
@@ -157,10 +157,7 @@ fn a_spared_lease_outlasts_all_later_opens_and_ends_with_its_ttl() {
 fn a_node_with_a_network_leaves_the_duty_to_spare_a_lease_until_its_ttl_ends() {
     let mut cluster = sole_voter(Limits::default());
     let session = cluster.open_session(0);
-    cluster.commit(
-        session,
-        Transaction::new().put_for("lock", "", TICK * 5).with_lease_mark(crate::kv::LeaseKind::Private),
-    );
+    cluster.commit(session, claim("lock", "", TICK * 5, true));
     assert!(cluster.nodes[0].0.has_leases_to_spare());
 
     cluster.run_ticks(200);
@@ -180,10 +177,7 @@ fn a_private_map_without_old_sessions_or_leases_writes_no_entry_at_its_open() {
 fn requests_wait_for_a_private_maps_startup_cleanup_except_reads_on_a_full_disk() {
     let mut cluster = sole_voter(Limits::default());
     let session = cluster.open_session(0);
-    cluster.commit(
-        session,
-        Transaction::new().put_for("k", "held", HOUR).with_lease_mark(crate::kv::LeaseKind::Private),
-    );
+    cluster.commit(session, claim("k", "held", HOUR, true));
     cluster.step(0, ReplicaInput::NoSpace(true));
     cluster.begin_next_run();
     assert_eq!(value_of(cluster.call(0, RequestBody::Read(get_query()))), "held");
@@ -277,10 +271,7 @@ fn the_first_request_after_a_pause_sees_no_key_that_has_expired_meanwhile() {
 fn a_pause_counts_in_full_for_the_ttls_and_leases_of_a_private_map() {
     let mut cluster = private_map();
     let session = cluster.open_session(0);
-    cluster.commit(
-        session,
-        Transaction::new().put_for("lock", "", HOUR).with_lease_mark(crate::kv::LeaseKind::Private),
-    );
+    cluster.commit(session, claim("lock", "", HOUR, true));
     cluster.commit(session, Transaction::new().put_for("k", "", HOUR * 23).put_for("later", "", HOUR * 25));
     cluster.pause(HOUR * 24);
     cluster.run_ticks(20);

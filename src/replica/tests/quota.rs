@@ -4,6 +4,7 @@ use raftmap_storage::table::DiskUsage;
 
 use super::members::{bootstrapped_cluster, cluster_with_config};
 use super::*;
+use crate::kv::{Action, IfTaken, LeaseTerms, LockKeys};
 use crate::kv::{Condition, Keys, Transact, Transaction};
 use crate::raft::membership::request::AdminRequest;
 use crate::replica::tables::sizes::TableSizeLimits;
@@ -281,8 +282,15 @@ fn claims_elections_and_locks_each_have_a_bounded_headroom_beyond_the_quota() {
                 .count_until_refused(|number| put(number).when(Condition::absent(format!("{name}{number}"))))
                 > 30
         );
-        assert!(writer.count_until_refused(|_| Transaction::new().push_for(&name, "me", MINUTE)) > 15);
-        assert!(writer.count_until_refused(|_| Transaction::new().push_for(&name, "", MINUTE)) > 15);
+        for published in ["me", ""] {
+            let lease = LeaseTerms { id: 1, ttl_ms: 60_000, is_private: false };
+            let (acquire, lock) = (
+                Action::Acquire { lease, permits: 1, if_taken: IfTaken::Wait },
+                LockKeys::of(name.as_bytes()),
+            );
+            let join = |_| Transaction::new().perform(acquire, lock.prefix.clone(), published.into());
+            assert!(writer.count_until_refused(join) > 15);
+        }
         assert!(writer.used_bytes() <= used + (64 << 10), "{}", writer.used_bytes());
     }
 }

@@ -34,12 +34,11 @@ use super::damaged::DamagedSnapshot;
 use super::doubts::{Doubts, KeyRange};
 use super::snapshot::{scratch_error, scratch_tables};
 use super::source::{OpenedSource, up_to_date_rank};
-use crate::kv::{LeaseKind, Limits, LogTime, RecordCounts, StateMachine, queue_key_of};
+use crate::kv::{Limits, LogTime, RecordCounts, StateMachine, queue_key_of};
 use crate::migrate;
 use crate::raft::membership::configuration::Configuration;
 use crate::restore::progress::{self, ProgressReporter};
 use crate::server::io::snapshot::fields::SnapshotFields;
-use crate::server::io::snapshot::lease_marks::LeaseMarks;
 use crate::server::io::snapshot::tables::load_map_without_tables;
 
 /// The bytes of pairs that are salvaged between two progress reports.
@@ -111,11 +110,8 @@ pub(super) fn salvage<F: Fs>(
     let index = position.index.0;
     let mut output = SalvageOutput::new(&source.path, index)?;
     output.take_all(Layers::new(pairs, index), Layers::new(expiries, index), progress)?;
-    let (mut map, mut doubts) = output.finish(&head)?;
+    let (map, mut doubts) = output.finish(&head)?;
 
-    for key in &damaged.leased {
-        map.restore_leased_key(LeaseKind::Private, key);
-    }
     if damaged.file.is_none() && !damaged.content.as_ref().is_some_and(|content| content.has_sessions) {
         doubts.lose_sessions_through(position.index);
     }
@@ -175,7 +171,7 @@ fn settings_at<F: Fs>(
 
     // The header of a backup has marks of leases among its revoked keys.
     let mut configuration = header.configuration.clone();
-    LeaseMarks::take_from(&mut configuration);
+    migrate::lease_marks::remove_from(&mut configuration);
     Some((header.authority, configuration, header.fields))
 }
 

@@ -279,7 +279,7 @@ impl<F: Fs> MeasurementEffects for ProductionEffects<F> {
     }
 
     fn wall_clock_ms(&self) -> Option<u64> {
-        Some(super::private_files::wall_clock_ms())
+        Some(crate::clerk::clock::unix_ms())
     }
 
     fn uptime(&self) -> Option<Duration> {

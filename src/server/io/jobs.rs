@@ -296,13 +296,10 @@ impl<F: Fs> JobRunner<F> {
 
     /// Writes a snapshot of `image`, with the pauses that the replica asks for, and reports the results to the replica.
     fn write_snapshot(&self, image: SnapshotImage, configuration: &Configuration) {
-        let JobResources { fs, dir, cluster, shared, guard, files, tables, .. } = &self.resources;
+        let JobResources { fs, dir, cluster, shared, guard, tables, .. } = &self.resources;
 
         // Free the space of a half-received snapshot that this node has overtaken.
         self.resources.snapshot_receiver.drop_obsolete_transfer(image.applied().index);
-
-        // A snapshot does not tell which keys are held by leases, so a state file lists them.
-        files.store_leased_keys(&image);
 
         let mut pace = SnapshotWriteThrottle::new(&self.pause, Instant::now());
         let pause_after_chunk = |bytes| std::thread::sleep(pace.pause_after(bytes, Instant::now()));

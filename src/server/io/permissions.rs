@@ -17,7 +17,7 @@ use raftmap_net::identity::Rights;
 use raftmap_storage::types::NodeId;
 
 use crate::kv::{
-    Condition, KEY_BYTES_MAX, Keys, SelectTarget, Transaction, TransactionWriteStep, WriteOperation,
+    Action, Condition, KEY_BYTES_MAX, Keys, SelectTarget, Transaction, TransactionWriteStep, WriteOperation,
     key_for_rights,
 };
 use crate::raft::membership::request::AdminRequest;
@@ -244,8 +244,6 @@ impl KeyPermissionChecker<'_> {
             Condition::At { key, .. } | Condition::Present { key } | Condition::Holds { key, .. } => {
                 self.check_key(key, KeyAccess::Read)
             }
-            // The mark of a lease reads no key.
-            Condition::Count { .. } if condition.lease_kind().is_some() => Ok(()),
             Condition::Count { keys, .. } => self.check_range(keys, KeyAccess::Read),
         })
     }
@@ -262,6 +260,18 @@ impl KeyPermissionChecker<'_> {
                 self.check_range(&Keys::Prefix(prefix.clone()), KeyAccess::Write)
             }
             TransactionWriteStep::Clear { keys } => self.check_range(keys, KeyAccess::Write),
+            TransactionWriteStep::Perform { key, action, .. } => match **action {
+                // The map lets only a lease's own client renew it.
+                Action::Renew(_) => Ok(()),
+                Action::Acquire { .. } | Action::Take { .. } => {
+                    self.check_key(key, KeyAccess::Read).and_then(|()| self.check_key(key, KeyAccess::Write))
+                }
+                Action::Claim(_)
+                | Action::Release { .. }
+                | Action::Push { .. }
+                | Action::End { .. }
+                | Action::Import(_) => self.check_key(key, KeyAccess::Write),
+            },
         }
     }
 
@@ -270,7 +280,7 @@ impl KeyPermissionChecker<'_> {
         if self.has_permitted_prefix(access, |prefix| key.starts_with(prefix)) {
             return Ok(());
         }
-        Err(permission_denied(key, false, access))
+        Err(permission_denied(&key, false, access))
     }
 
     /// Checks that all of `keys` lie within one permitted prefix. A range is refused as a whole and never filtered,

@@ -443,12 +443,7 @@ fn read_state_file(fs: &impl Fs, dir: &Path, name: &str) -> io::Result<Option<Ve
 }
 
 /// Returns at most the first `bytes_max` bytes of a file, or `None` if the file does not exist.
-pub(super) fn read_up_to(
-    fs: &impl Fs,
-    dir: &Path,
-    name: &str,
-    bytes_max: usize,
-) -> io::Result<Option<Vec<u8>>> {
+fn read_up_to(fs: &impl Fs, dir: &Path, name: &str, bytes_max: usize) -> io::Result<Option<Vec<u8>>> {
     let file = match fs.open(&dir.join(name), false) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?,

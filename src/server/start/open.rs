@@ -305,10 +305,10 @@ impl<F: Fs> NodeOpener<'_, F> {
         let mut recovered = self.recover_directory()?;
         self.warn_of_hidden_quota();
 
-        // Step 2: the map. A snapshot does not tell which keys are held by leases, so a state file adds that.
+        // Step 2: the map.
         let tables = self.open_table_dir(&recovered.wal);
-        let mut loaded = self.load_map(&recovered.log, &tables)?;
-        recovered.files.load_leased_keys(&mut loaded.map);
+        let loaded = self.load_map(&recovered.log, &tables)?;
+        loaded.map.read_ahead_for_start();
         Self::complete_configurations(&mut recovered, &loaded.configuration);
 
         // Steps 3 and 4: the check of a restored directory, and the replica.

@@ -22,9 +22,9 @@ pub const FENCED: &str = "FENCED";
 pub const HOST_LOCK_FILE: &str = "RAFTMAP-HOST";
 /// The folder by which writers exclude each other where file locks may not reach them all.
 pub(crate) const OWNER_RECORD_DIR: &str = "RAFTMAP-OWNER";
-/// The file that lists the keys in the snapshot that belong to leases of a private map.
+/// The file in which earlier releases listed the leased keys of a private map. The migration removes it.
 pub const LEASED_KEYS_FILE: &str = "LEASES";
-/// The file that lists those that belong to leases of a node with a network.
+/// The same for a node with a network.
 pub const REMOTE_LEASED_KEYS_FILE: &str = "RAFTMAP-LEASES";
 /// The file in which a member notes how a client reaches it, for messages. This file alone does not make a directory
 /// count as used.

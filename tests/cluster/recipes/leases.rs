@@ -45,3 +45,38 @@ async fn an_election_observer_ignores_waiters_and_sees_a_lock_handover_despite_a
     second.release().await.unwrap();
     assert_eq!((within_deadline(election.changed()).await.unwrap(), election.holder()), (None, None));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_that_blocks_its_runtime_goes_on_renewing_its_lease() {
+    let nodes = Nodes::start(1).await;
+    let (observer, servers, options) =
+        (nodes.clerk(), [nodes.address(1)], raftmap::ConnectOptions::default());
+    let (taken, has_taken) = tokio::sync::oneshot::channel();
+    let (unblock, blocked) = std::sync::mpsc::channel::<()>();
+    let worker = std::thread::spawn(move || {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+            let map = raftmap::Clerk::connect(&servers, &options).unwrap().with_deadline(support::DEADLINE);
+            let _claim = map.lease(Duration::from_secs(20)).await.unwrap().claim("mine", "").await.unwrap();
+            taken.send(()).unwrap();
+            blocked.recv().unwrap_err();
+        });
+    });
+
+    has_taken.await.unwrap();
+    let mut least = Duration::MAX;
+    support::eventually("a renewal", async || {
+        let left = observer
+            .get_with_ttl(["mine"])
+            .await
+            .unwrap()
+            .remove(0)
+            .expect("the claim has expired")
+            .left
+            .unwrap();
+        least = least.min(left);
+        left > least + Duration::from_secs(2)
+    })
+    .await;
+    drop(unblock);
+    worker.join().unwrap();
+}

@@ -40,7 +40,7 @@ const EXEMPT_METHODS: &[(&str, &[&str])] = &[
             "Lock token held is_held valid_for lost",
             "Election holder",
             "Job value attempts is_held",
-            "FailedJob value bytes attempts",
+            "FailedJob value bytes attempts reason failed_at",
         ],
     ),
     (

@@ -2,17 +2,13 @@
 //! So does a map that is restored from its own snapshot in between.
 
 use bytes::Bytes;
-use raftmap::kv::{
-    AbortReason, Aborted, ApplyOutcome, Command, Condition, Keys, LimitError, Limits, LogTime, Proposal,
-    Reply, Request, RequestId, SCAN_PAGE_PAIRS_MAX, Scan, SessionError, SessionId, SessionOwner,
-    SnapshotDecoder, StateMachine, Transact, Transacted, Transaction, TransactionWriteStep, Write,
-};
+use raftmap::kv::*;
 use raftmap_storage::types::{Index, Position};
 
 use crate::input::Input;
 use crate::memory;
 
-#[path = "../../../src/kv/tests/naive.rs"]
+#[path = "../../../src/kv/tests/naive/mod.rs"]
 mod naive;
 use naive::Model;
 

@@ -196,8 +196,20 @@ pub(super) fn open_private_map(dir: &Path, options: OpenOptions) -> Map {
     Map::open_with(dir, options).unwrap().with_deadline(DEADLINE)
 }
 
+/// Deletes the keys that the leases of an earlier release held, as the ends of their TTLs would.
+pub(super) async fn end_old_claims(clerk: &Clerk, written: &Contents) {
+    for pair in clerk.range(Keys::all()).into_vec().await.unwrap() {
+        if !written.pairs.contains_key(&escape_bytes(&pair.key)) {
+            let left = clerk.get_with_ttl([&pair.key]).await.unwrap().remove(0).unwrap().left;
+            assert!(left.is_some() && (pair.key == CLAIMED || pair.key.starts_with(b"job/")), "{pair:?}");
+            clerk.delete(&pair.key).await.unwrap();
+        }
+    }
+}
+
 /// The map has these pairs, takes writes, and has them all after a compaction, which also merges tables.
 pub(super) fn check_private_map(map: Map, dir: &Path, mut now: Contents) {
+    map.block_on(end_old_claims(map.clerk(), &now));
     map.block_on(assert_has_pairs(map.clerk(), &now));
     map.block_on(assert_removed_keys_are_absent(map.clerk()));
     map.block_on(check_features(map.clerk(), &now, Holds::Released));

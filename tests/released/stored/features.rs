@@ -8,14 +8,12 @@ use support::DEADLINE;
 
 use super::fixtures::contents::Contents;
 
-/// What has become of the locks and the running jobs of the process that wrote the map.
+/// What has become of the locks of the process that wrote the map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Holds {
-    /// A cluster's leases do not run while it is down.
-    Kept,
     /// The first open of a private map removes what its processes held.
     Released,
-    /// Their TTLs run on from the source of a restore.
+    /// In a cluster, their TTLs run on.
     RunOut,
 }
 
@@ -27,13 +25,12 @@ pub(super) async fn check_features(clerk: &Clerk, written: &Contents, holds: Hol
     // The fixture is new, or this machine's clock is behind.
     if holds == Holds::RunOut && !written.features.is_empty() && written.age_ms() < HOLD_MS {
         support::expire_locks(clerk).await;
-        support::expire_holds(clerk).await;
     }
 
     for label in &written.features {
         check_typed_map(clerk, label).await;
-        check_locks(clerk, label, holds).await;
-        check_jobs(clerk, label, holds).await;
+        check_locks(clerk, label).await;
+        check_jobs(clerk, label).await;
     }
 }
 
@@ -47,7 +44,7 @@ async fn check_typed_map(clerk: &Clerk, label: &str) {
     assert!(matches!(other, Err(TypedError::KeyType { stored: Some(_), .. })), "{other:?}");
 }
 
-async fn check_locks(clerk: &Clerk, label: &str, holds: Holds) {
+async fn check_locks(clerk: &Clerk, label: &str) {
     let token = clerk.get(format!("{label}-token")).await.unwrap().unwrap().value;
     let token: u64 = str::from_utf8(&token).unwrap().parse().unwrap();
     let [lock, permits, primary] = ["lock", "permits", "primary"].map(|name| format!("{label}-{name}"));
@@ -56,21 +53,11 @@ async fn check_locks(clerk: &Clerk, label: &str, holds: Holds) {
     let winner = clerk.holder(primary).await.unwrap().map(|holder| holder.value);
     let taken = lease.try_lock(&lock).await.unwrap();
     let of_three = lease.permit(&permits, 3).await;
-    match holds {
-        Holds::Kept => {
-            assert_eq!(winner, Some("here".into()), "{label}");
-            assert!(taken.is_none() && of_three.is_err(), "{label}");
-            assert_eq!(clerk.holder(&lock).await.unwrap().unwrap().version, token);
-            let _second = lease.permit(&permits, 2).await.unwrap();
-        }
-        Holds::Released | Holds::RunOut => {
-            assert_eq!(winner, None, "{label}");
-            assert!(taken.unwrap().token() > token && of_three.is_ok(), "{label}");
-        }
-    }
+    assert_eq!(winner, None, "{label}");
+    assert!(taken.unwrap().token() > token && of_three.is_ok(), "{label}");
 }
 
-pub(super) async fn check_jobs(clerk: &Clerk, label: &str, holds: Holds) {
+pub(super) async fn check_jobs(clerk: &Clerk, label: &str) {
     let json = clerk.queue(format!("{label}-json")).typed::<Vec<u32>>();
     assert_eq!(json.take_timeout(DEADLINE).await.unwrap().unwrap().value(), &[3, 4]);
 
@@ -81,8 +68,8 @@ pub(super) async fn check_jobs(clerk: &Clerk, label: &str, holds: Holds) {
         [(&b"failed"[..], 1)]
     );
 
-    let free = [("running", 2), ("retried", 2), ("ready", 1), ("due", 1)];
-    let wanted = if holds == Holds::Kept { &free[1..] } else { &free[..] };
+    // No worker of an earlier release can finish its job.
+    let wanted = [("running", 2), ("retried", 2), ("ready", 1), ("due", 1)];
     let mut taken = Vec::new();
     for _ in wanted {
         let job = queue.take_timeout(DEADLINE).await.unwrap().unwrap_or_else(|| panic!("{label}: {taken:?}"));
@@ -100,9 +87,5 @@ pub(super) async fn check_jobs(clerk: &Clerk, label: &str, holds: Holds) {
     // The jobs `paused` and `delayed` are not due.
     assert!(queue.take_timeout(Duration::ZERO).await.unwrap().is_none(), "{label}");
     let counts = queue.counts().await.unwrap();
-    assert_eq!(
-        (counts.waiting, counts.running, counts.failed),
-        (2, u64::from(holds == Holds::Kept), 1),
-        "{label}"
-    );
+    assert_eq!((counts.waiting, counts.running, counts.failed), (2, 0, 1), "{label}");
 }

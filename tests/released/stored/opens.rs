@@ -8,8 +8,8 @@ use raftmap::{Clerk, ConnectOptions, Keys, OpenOptions};
 use support::{DEADLINE, Program};
 
 use super::checks::{
-    assert_has_cluster_state, assert_same_export, check_private_map, check_restore, open_private_map,
-    wait_for_expiries, write_more,
+    assert_has_cluster_state, assert_same_export, check_private_map, check_restore, end_old_claims,
+    open_private_map, wait_for_expiries, write_more,
 };
 use super::features::{Holds, check_features};
 use super::fixtures::contents_of;
@@ -31,7 +31,7 @@ pub(super) async fn check_cluster_in_memory(release: &str) {
     let with_secret = ConnectOptions { identity: Some(folder.path().join(SECRET)) };
     let clerk = Clerk::connect(&servers, &with_secret).unwrap().with_deadline(DEADLINE);
     assert_has_cluster_state(&cluster, &clerk, &now).await;
-    check_features(&clerk, &now, Holds::Kept).await;
+    check_features(&clerk, &now, Holds::RunOut).await;
     write_more(&clerk, &mut now, 0).await;
 
     // Two members are a quorum, so only this shows that the secret and the certificate have met.
@@ -47,7 +47,7 @@ pub(super) async fn check_cluster_in_tables(release: &str) {
     let clerk = cluster.clerk();
     let mut now = wait_for_expiries(&clerk, &written, written.index.unwrap()).await;
     assert_has_cluster_state(&cluster, &clerk, &now).await;
-    check_features(&clerk, &now, Holds::Kept).await;
+    check_features(&clerk, &now, Holds::RunOut).await;
     write_more(&clerk, &mut now, 0).await;
 }
 
@@ -59,6 +59,7 @@ pub(super) fn check_killed_shared_map(release: &str) {
     let guest = open_private_map(&dir, OpenOptions::new().guest());
 
     let now = host.block_on(wait_for_expiries(host.clerk(), &written, written.index.unwrap()));
+    guest.block_on(end_old_claims(guest.clerk(), &now));
     guest.block_on(assert_has_pairs(guest.clerk(), &now));
     assert_eq!(guest.holder(GUESTS_LOCK).unwrap(), None);
 
@@ -98,7 +99,11 @@ pub(super) fn check_map_of_python(release: &str) {
     let [killed, restored] = [PYTHON_KILLED, "restored"].map(|name| {
         let map = open_private_map(&folder.path().join(name), OpenOptions::new().shared());
         assert_eq!(map.get("json/user").unwrap().unwrap().value, r#"{"name":"Zoë","roles":["admin"]}"#);
-        Vec::from_iter(map.range(Keys::all()).map(Result::unwrap))
+        // The lock of release 0.7.0 is among the pairs until its TTL ends.
+        let is_lock = |pair: &raftmap::Pair| {
+            pair.key.starts_with(b"\xff") && pair.key.ends_with(b"000") && pair.value.is_empty()
+        };
+        Vec::from_iter(map.range(Keys::all()).map(Result::unwrap).filter(|pair| !is_lock(pair)))
     });
     assert_eq!(killed, restored);
 }

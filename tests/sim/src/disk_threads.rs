@@ -347,7 +347,6 @@ impl World {
         let digest =
             (self.setup.checks_invariants && has_pairs).then(|| node.without_disk_faults(|| image.digest()));
         let digest = digest.and_then(|digest| node.ok_unless_damaged(digest));
-        node.without_disk_faults(|| process.files.store_leased_keys(&image));
         let inputs =
             with_fault(&node.disk, fault, || process.table_jobs.write_snapshot(node, image, configuration));
         for input in inputs {

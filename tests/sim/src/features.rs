@@ -55,12 +55,14 @@ pub enum Feature {
     TakenDisks,
     /// A node that stays alone treats its tables as a private map does: it moves early, and keeps a resident copy.
     ResidentCopies,
-    /// Clients that pack their writes pack their gets too, and waiters read a lock's queue backwards.
+    /// Clients that pack their writes pack their gets too.
     PackedGets,
     /// The nodes begin on the logs that a cluster of version 1 to 5 has left.
     OldLogs,
     /// Bits also flip in the tables of a node without other members, which nobody can repair.
     DamagedAlone,
+    /// The clients that run recipes also push, take and end jobs.
+    Workers,
 }
 
 /// A feature, the range of seeds in which it occurs, and which seeds of that range have it.
@@ -99,6 +101,7 @@ const TABLE: &[Row] = &[
     (Feature::PackedGets,      430_000_000_001..=LAST, |_| true),
     (Feature::OldLogs,         440_000_000_001..=LAST, |seed| matches!(seed % 16, 2 | 3 | 9 | 10)),
     (Feature::DamagedAlone,    450_000_000_001..=LAST, |seed| seed % 8 == 3),
+    (Feature::Workers,         460_000_000_001..=LAST, |_| true),
 ];
 
 fn has_operator(seed: u64) -> bool {
@@ -263,6 +266,7 @@ impl Setup {
         }
         if !self.runs_recipes {
             features.set(Feature::Semaphore, false);
+            features.set(Feature::Workers, false);
         }
         features
     }

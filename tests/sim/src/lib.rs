@@ -28,6 +28,7 @@ pub mod features;
 pub mod final_checks;
 mod founding;
 pub mod history;
+pub mod holders;
 pub mod hot_key;
 pub mod incarnations;
 pub mod leader_requests;

@@ -6,16 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap::kv::{
-    AbortReason, Aborted, ApplyOutcome, Command, Condition, Keys, LimitError, Limits, LogTime, Proposal,
-    Reply, Request, RequestId, SCAN_PAGE_PAIRS_MAX, Scan, SessionError, SessionId, SessionOwner,
-    StateMachine, Transact, Transacted, Transaction, TransactionWriteStep, Versioned, Write,
-};
+use raftmap::kv::*;
 use raftmap::storage::types::{Entry, Index};
 
 use crate::shadow::{EntryFingerprint, fingerprints, proposals};
 
-#[path = "../../../src/kv/tests/naive.rs"]
+#[path = "../../../src/kv/tests/naive/mod.rs"]
 #[expect(dead_code, reason = "this model is never restored from a snapshot")]
 mod naive;
 
@@ -88,7 +84,9 @@ impl Model {
 
     /// The changes of the entry at `index`. States are compared, so that no code is shared with the map's change tracking.
     fn diff_changes(&mut self, index: u64) -> BTreeMap<Bytes, Option<Versioned>> {
-        let pairs = &self.naive.pairs;
+        let mut pairs = self.naive.pairs.clone();
+        let contenders = self.naive.property.contenders.iter();
+        pairs.extend(contenders.map(|(key, place)| (key.to_vec(), (place.value(), place.version))));
         let gone = self.present_keys.extract_if(.., |key| !pairs.contains_key(&key[..]));
         let mut changes: BTreeMap<_, _> = gone.map(|key| (key, None)).collect();
         for (key, (value, version)) in pairs.iter().filter(|(_, (_, version))| *version == index) {
@@ -137,15 +135,23 @@ impl Model {
         let found = map.scan(&Scan::prefix("")).unwrap().pairs;
         let found = found.iter().map(|pair| (pair.key.to_vec(), (pair.value.to_vec(), pair.version)));
         assert!(found.eq(self.naive.pairs.clone()), "the map differs from its model");
+        self.naive.property.assert_equals(map);
     }
 
-    /// Returns whether the TTL of `key` has ended by the last committed entry, which has not removed it yet.
-    pub fn has_expired(&self, key: &[u8]) -> bool {
-        self.naive.expiries.get(key).is_some_and(|end| *end <= self.naive.time)
+    /// Returns whether `lease` is alive after the last committed entry, and has the contender or the job `key` since `token`.
+    pub fn is_owner(&self, lease: u64, key: &[u8], token: u64) -> bool {
+        let all = &self.naive.property;
+        let has_place =
+            all.contenders.get(key).is_some_and(|place| (place.lease, place.token) == (lease, token));
+        let has_job = all
+            .jobs
+            .get(key)
+            .is_some_and(|job| (job.state, job.holder, job.version) == (JobState::Running, lease, token));
+        all.leases.get(&lease).is_some_and(|lease| lease.end > self.naive.time) && (has_place || has_job)
     }
 
     pub fn has_ttls(&self) -> bool {
-        !self.naive.expiries.is_empty()
+        !self.naive.expiries.is_empty() || !self.naive.property.expiries().is_empty()
     }
 }
 

@@ -1,20 +1,20 @@
-//! Recipes: watches, mirrors, transactions and locks, which a client runs beside its plain calls. Each response is checked
+//! Recipes: watches, mirrors, transactions, locks and jobs, which a client runs beside its plain calls. Each response is checked
 //! against the model at the response's index.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap::clerk::lease::queue::{LeasedKey, LockContenderState, LockWaitQueue, lease_valid_until};
+use raftmap::clerk::lease::lease_valid_until;
 use raftmap::clerk::machine::{CallId, CallOutcome};
 use raftmap::clerk::watch::cursor::{MirrorState, WatchCursor};
-use raftmap::kv::LeaseKind;
 use raftmap::kv::{ApplyOutcome, ConditionalSelect, SelectResult, SelectTarget, SelectedKey, WatchRequest};
 use raftmap::settings::Reads;
 use raftmap::wire::client::{Query, ResponseBody};
-use raftmap::{Condition, Keys, Transacted, Transaction, Versioned};
+use raftmap::{Condition, Keys, Transaction, Versioned};
 
 use crate::features::Feature;
+use crate::holders::{Holder, HolderRequest};
 use crate::hot_key::{HotKeyTasks, TASKS_PER_CLIENT};
 use crate::model::Model;
 use crate::rng::SimRng;
@@ -22,9 +22,9 @@ use crate::snapshot_reader::SnapshotReader;
 use crate::world::{Event, World};
 
 const ACCOUNTS: [&str; 3] = ["r/bank/a", "r/bank/b", "r/bank/c"];
-const TTL: Duration = Duration::from_millis(600);
+pub const TTL: Duration = Duration::from_millis(600);
 const STALENESS_BOUND: Duration = Duration::from_millis(300);
-const WATCH_WAIT_MS: u32 = 250;
+pub const WATCH_WAIT_MS: u32 = 250;
 
 /// One activity of a client, with one call in flight at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +36,7 @@ pub enum Recipe {
     Lock,
     Read,
     Snapshot,
+    Worker,
     /// One of the tasks on a hot key.
     HotKey(u8),
 }
@@ -44,7 +45,7 @@ impl Recipe {
     const STANDARD: [Self; 7] =
         [Self::Mirror, Self::Watch, Self::Transfer, Self::Cache, Self::Lock, Self::Read, Self::Snapshot];
 
-    /// The recipe's number in the trace. The tasks on a hot key share the last number.
+    /// The recipe's number in the trace. Workers and the tasks on a hot key share the last number.
     pub fn trace_number(self) -> usize {
         Self::STANDARD.iter().take_while(|other| **other != self).count()
     }
@@ -66,14 +67,6 @@ struct RecipeCall {
     seen_index: u64,
 }
 
-/// A client's entry in the lock's queue.
-#[derive(Debug)]
-struct LockCandidacy {
-    place: LeasedKey,
-    valid_until: Duration,
-    holds: bool,
-}
-
 /// The state of one client's recipes.
 #[derive(Debug)]
 pub struct RecipeState {
@@ -84,7 +77,8 @@ pub struct RecipeState {
     cursor: WatchCursor,
     /// The next transaction to commit, based on the last read.
     transfer: Option<Transaction>,
-    candidacy: Option<LockCandidacy>,
+    contender: Holder,
+    worker: Holder,
     reader: SnapshotReader,
     pub hot_key: HotKeyTasks,
     /// The highest index in any response, tracked independently of the client's state machine.
@@ -94,21 +88,6 @@ pub struct RecipeState {
 /// The recipes' keys, and the registers of plain calls.
 fn mirrored_keys() -> Keys {
     Keys::prefix("r")
-}
-
-/// A transaction that joins the lock's queue only if a permit is free.
-fn try_lock_transaction(permits: u32) -> Transaction {
-    let join =
-        lock_queue().join_transaction(b"", permits, TTL).when(lock_queue().free_permit_condition(permits));
-    join.with_lease_mark(LeaseKind::Remote)
-}
-
-fn join_transaction(permits: u32) -> Transaction {
-    lock_queue().join_transaction(b"", permits, TTL).with_lease_mark(LeaseKind::Remote)
-}
-
-fn lock_queue() -> LockWaitQueue {
-    LockWaitQueue::for_lock(b"", b"r/lock")
 }
 
 impl Default for RecipeState {
@@ -121,7 +100,8 @@ impl Default for RecipeState {
             replayed_updates: None,
             cursor,
             transfer: None,
-            candidacy: None,
+            contender: Holder::default(),
+            worker: Holder::default(),
             reader: SnapshotReader::default(),
             hot_key: HotKeyTasks::default(),
             seen_index: 0,
@@ -134,9 +114,13 @@ impl RecipeState {
         self.calls_in_flight.is_empty() && self.hot_key.is_idle()
     }
 
-    fn draw_next_request(&mut self, recipe: Recipe, permits: u32, rng: &mut SimRng) -> RecipeRequest {
+    fn draw_next_request(&mut self, recipe: Recipe, permits: u16, rng: &mut SimRng) -> RecipeRequest {
         let reads = rng.pick(&[Reads::Newest, Reads::Own]);
         let follow = |follow: WatchRequest| RecipeRequest::Read(Query::WatchRequest(follow.into()), reads);
+        let of_holder = |request| match request {
+            HolderRequest::Commit(transaction) => RecipeRequest::Commit(transaction),
+            HolderRequest::Watch(watch) => follow(watch),
+        };
         match recipe {
             Recipe::Mirror => follow(self.mirror.next_request(WATCH_WAIT_MS)),
             Recipe::Watch => follow(self.cursor.next_request(WATCH_WAIT_MS)),
@@ -150,21 +134,8 @@ impl RecipeState {
             Recipe::Cache => RecipeRequest::Commit(
                 (0..rng.between(1, 3)).fold(Transaction::new(), |all, _| add_random_cache_step(all, rng)),
             ),
-            Recipe::Lock => match (&self.candidacy, rng.below(8)) {
-                (None, 0..3) => RecipeRequest::Commit(try_lock_transaction(permits)),
-                (None, _) => RecipeRequest::Commit(join_transaction(permits)),
-                (Some(LockCandidacy { place, holds: true, .. }), 0) => {
-                    let leave = place.removal_transaction();
-                    self.candidacy = None;
-                    RecipeRequest::Commit(leave)
-                }
-                (Some(LockCandidacy { place, holds: false, .. }), 0..4) => {
-                    RecipeRequest::Read(Query::Scan(lock_queue().scan_up_to(place)), Reads::Newest)
-                }
-                (Some(LockCandidacy { place, .. }), _) => RecipeRequest::Commit(
-                    place.add_renewal(Transaction::new(), TTL).with_lease_mark(LeaseKind::Remote),
-                ),
-            },
+            Recipe::Lock => of_holder(self.contender.draw_lock_request(permits, rng)),
+            Recipe::Worker => of_holder(self.worker.draw_worker_request(self.seen_index, rng)),
             Recipe::HotKey(_) => unreachable!("it makes its own calls"),
             Recipe::Snapshot => {
                 RecipeRequest::Read(Query::Snapshot(self.reader.draw_next_request(rng).into()), reads)
@@ -267,6 +238,7 @@ impl World {
             Recipe::STANDARD
                 .into_iter()
                 .chain(tasks)
+                .chain(Feature::Workers.is_in(self.setup.seed).then_some(Recipe::Worker))
                 .for_each(|recipe| self.schedule_recipe_call(client_index, recipe));
         }
     }
@@ -295,7 +267,7 @@ impl World {
         if self.clients[client_index].process_number != process_number || self.model.is_none() || !goes_on {
             return;
         }
-        self.check_lock_holders();
+        self.check_holders();
         let permits = self.lock_permits();
         let stamp = self.read_stamp_for(client_index);
         let (client, sent) = (&mut self.clients[client_index], self.now);
@@ -307,17 +279,6 @@ impl World {
             ))
         } else {
             client.recipes.draw_next_request(recipe, permits, &mut client.rng)
-        };
-        let scans_back = Feature::PackedGets.is_in(self.setup.seed);
-        let asked = match (asked, &client.recipes.candidacy) {
-            (RecipeRequest::Read(Query::Scan(_), reads), Some(candidacy)) if scans_back => {
-                let wanted = SelectTarget::PageBack(lock_queue().scan_back_from(&candidacy.place, permits));
-                RecipeRequest::Read(
-                    Query::Select(ConditionalSelect { conditions: Vec::new(), wanted }),
-                    reads,
-                )
-            }
-            (asked, _) => asked,
         };
         let call = match asked.clone() {
             RecipeRequest::Read(query, reads) => {
@@ -346,7 +307,7 @@ impl World {
         self.check_read_freshness(&open, answer.index().expect("all of these tell of a state").0);
         *self.checked.entry("answers by model").or_default() += 1;
         self.check_recipe_response(client_index, open, answer);
-        self.check_lock_holders();
+        self.check_holders();
     }
 
     /// Checks that a read is as fresh as requested, and no older than what its client had seen.
@@ -367,18 +328,9 @@ impl World {
     }
 
     fn check_recipe_response(&mut self, client_index: usize, open: RecipeCall, answer: ResponseBody) {
-        let (sure, permits) = (self.lease_valid_until(open.sent_at), self.lock_permits());
+        let sure = self.lease_valid_until(open.sent_at);
         let (Some(model), client) = (&self.model, &mut self.clients[client_index]) else { return };
         let own = &mut client.recipes;
-        let answer = match answer {
-            ResponseBody::Selected { index, selected: SelectResult::Page(mut page) } => {
-                self.trace.sometimes("a waiter read its lock's queue backwards");
-                page.pairs.reverse();
-                page.more = false;
-                ResponseBody::Page { index, page }
-            }
-            answer => answer,
-        };
         match (answer, open.request) {
             (ResponseBody::WatchResponse(followed), RecipeRequest::Read(Query::WatchRequest(asked), _))
                 if open.recipe == Recipe::Mirror =>
@@ -387,6 +339,21 @@ impl World {
                 if own.replayed_updates.is_none() || client.rng.below(2) == 0 {
                     own.check_mirror(model);
                 }
+            }
+            (ResponseBody::WatchResponse(followed), _) if open.recipe == Recipe::Worker => {
+                assert!(followed.changes.is_empty(), "a worker was told of {followed:?}");
+                if self.now < open.sent_at + Duration::from_millis(WATCH_WAIT_MS.into()) / 2 {
+                    self.trace.sometimes("an idle worker was woken for a job");
+                }
+            }
+            (ResponseBody::WatchResponse(followed), _) if open.recipe == Recipe::Lock => {
+                let cursor = own.contender.cursor().expect("only a waiter watches");
+                let (before, until) = (cursor.clone(), followed.index);
+                let events = cursor.apply_response(*followed);
+                if own.contender.on_events(&events) {
+                    self.trace.sometimes("a waiter was granted its lock");
+                }
+                check_watch_events(model, &before, until, events);
             }
             (ResponseBody::WatchResponse(followed), _) => {
                 let (before, until) = (own.cursor.clone(), followed.index);
@@ -406,39 +373,15 @@ impl World {
             (ResponseBody::Got { index, found }, _) => {
                 assert_eq!(found.as_ref(), model.value_at(b"reg-0", index.0))
             }
-            (ResponseBody::Page { page, .. }, _) => {
-                own.candidacy = own.candidacy.take().and_then(|standing| {
-                    match standing.place.queue_state(&page, permits) {
-                        LockContenderState::Gone => None,
-                        turn => Some(LockCandidacy { holds: turn == LockContenderState::Holds, ..standing }),
-                    }
-                });
-            }
             (ResponseBody::Transacted { index, result }, RecipeRequest::Commit(asked)) => {
                 assert_eq!(
                     model.applied_entry(index.0).outcome,
                     Some(ApplyOutcome::Transacted { at: index, result })
                 );
-                match result {
-                    _ if open.recipe != Recipe::Lock => {}
-                    Ok(Transacted::Done { version, .. }) if asked == join_transaction(permits) => {
-                        own.candidacy = Some(LockCandidacy {
-                            place: lock_queue().contender_key_at_version(version),
-                            valid_until: sure,
-                            holds: false,
-                        });
-                    }
-                    Ok(Transacted::Done { version, .. }) if asked == try_lock_transaction(permits) => {
-                        own.candidacy = Some(LockCandidacy {
-                            place: lock_queue().contender_key_at_version(version),
-                            valid_until: sure,
-                            holds: true,
-                        });
-                    }
-                    Ok(Transacted::Done { .. }) => {
-                        own.candidacy.iter_mut().for_each(|standing| standing.valid_until = sure)
-                    }
-                    Ok(Transacted::Unmet { .. }) | Err(_) => own.candidacy = None,
+                match open.recipe {
+                    Recipe::Lock => own.contender.on_committed(&asked, result.ok(), sure),
+                    Recipe::Worker => own.worker.on_committed(&asked, result.ok(), sure),
+                    _ => {}
                 }
             }
             other => panic!("an answer to another question: {other:?}"),
@@ -458,32 +401,22 @@ impl World {
     }
 
     /// The number of clients that may hold the lock at once: one in most worlds, and two (a semaphore) in the others.
-    fn lock_permits(&self) -> u32 {
+    fn lock_permits(&self) -> u16 {
         if Feature::Semaphore.is_in(self.setup.seed) { 2 } else { 1 }
     }
 
-    /// Checks that no key expires while its holder relies on it, and that every holder is within the first `permits` of the
-    /// queue.
-    fn check_lock_holders(&mut self) {
+    /// Checks that no lease ends while its holder relies on it, and that the lock has no more holders than permits.
+    fn check_holders(&mut self) {
         let Some(model) = &self.model else { return };
-        let standings = self.clients.iter().filter_map(|client| client.recipes.candidacy.as_ref());
-        for standing in standings.filter(|standing| self.now < standing.valid_until) {
-            let key = &standing.place.key;
-            assert!(
-                model.value_at(key, model.last_index()).is_some() && !model.has_expired(key),
-                "{standing:?} has gone at {:?}",
-                self.now
-            );
-            if standing.holds {
-                // A key whose TTL has ended is hidden until its removal. The check above covers its holder.
-                let queue = model.pairs_at(&lock_queue().keys(), model.last_index());
-                let ahead = queue.iter().filter(|pair| pair.0 < key && !model.has_expired(pair.0)).count();
-                assert!(ahead < self.lock_permits() as usize, "{standing:?} holds behind {ahead} others");
-                if ahead > 0 {
-                    self.trace.sometimes("a client held a second permit with a valid lease");
-                }
-                self.trace.sometimes("a client held the lock with a valid lease");
-            }
+        let holders =
+            self.clients.iter().filter(|client| client.recipes.contender.check(model, self.now)).count();
+        assert!(holders <= self.lock_permits().into(), "{holders} clients hold the lock at {:?}", self.now);
+        let marks =
+            ["a client held the lock with a valid lease", "a client held a second permit with a valid lease"];
+        marks.into_iter().take(holders).for_each(|mark| self.trace.sometimes(mark));
+
+        if self.clients.iter().filter(|client| client.recipes.worker.check(model, self.now)).count() > 0 {
+            self.trace.sometimes("a worker held a job with a valid lease");
         }
     }
 

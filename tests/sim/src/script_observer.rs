@@ -85,7 +85,9 @@ impl ScriptObserver {
             | Request::Close { .. }
             | Request::Tick
             | Request::ShortTick { .. }
-            | Request::Resume { .. } => None,
+            | Request::Resume { .. }
+            | Request::EndPrivateLeases { .. }
+            | Request::ConvertJobs => None,
         }
     }
 

@@ -13,7 +13,7 @@ use raftmap::clerk::machine::{
 };
 use raftmap::hosting::sharing::succession::{Opening, Role, Succession, Vacancy};
 use raftmap::hosting::sharing::{SESSION_OWNER, host_options};
-use raftmap::kv::Transacted;
+use raftmap::kv::{Acquired, Action, IfTaken, LeaseTerms, LockKeys, Transacted};
 use raftmap::replica::machine::{
     BootId, ClientId, ClockReading, Replica, ReplicaAdvanceOutcome, ReplicaInput,
 };
@@ -337,9 +337,16 @@ impl SharingWorld {
             let key = format!("process/{pid}");
             let (call, transaction) = match locks {
                 true => {
-                    let take =
-                        Transaction::new().when(Condition::absent("lock")).put_for("lock", key, LEASE_TTL);
-                    (Call::Lock { sent_at: now }, take.with_lease_mark(raftmap::kv::LeaseKind::Private))
+                    let lease = LeaseTerms {
+                        id: now.as_millis() as u64 * 1_000 + pid,
+                        ttl_ms: LEASE_TTL.as_millis() as u32,
+                        is_private: true,
+                    };
+                    let take = Action::Acquire { lease, permits: 1, if_taken: IfTaken::Leave };
+                    (
+                        Call::Lock { sent_at: now },
+                        Transaction::new().perform(take, LockKeys::of(b"lock").prefix, key.into()),
+                    )
                 }
                 false => {
                     (Call::Write, Transaction::new().when(Condition::at(&key, process.version)).put(&key, ""))
@@ -425,7 +432,9 @@ impl Process {
             }
             (Call::Write, unmet) => panic!("a write to a shared map was lost or applied twice: {unmet:?}"),
             // Log time counts whole milliseconds.
-            (Call::Lock { sent_at }, Transacted::Done { .. }) => {
+            (Call::Lock { sent_at }, Transacted::Done { number, .. })
+                if Acquired::from(number) == Acquired::Holds =>
+            {
                 self.lease_until = sent_at + LEASE_TTL - 2 * STEP
             }
             (Call::Lock { .. }, _) => {}

@@ -48,6 +48,27 @@ fn worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resen
     assert!(tally.worlds < 12 || tally.unreached_marks(usual.into_iter()).next().is_none());
 }
 
+#[test]
+fn worlds_with_workers_keep_their_locks_and_jobs_as_the_model_does() {
+    let worlds =
+        |nth| nth_seed(Feature::Workers.first_seed(), nth, |features| !features.has(Feature::TightDisks));
+    let setups = (0..)
+        .map(|nth| Setup::draw(worlds(nth)))
+        .filter(|setup| setup.runs_recipes && setup.operator.is_none());
+    let tally = run_seeds("worlds_with_workers_keep_their_locks_and_jobs_as_the_model_does", 6, |nth| {
+        setups.clone().nth(nth as usize).unwrap()
+    });
+    let usual = [
+        "a job came back after its lease had expired",
+        "a job that has seen its workers die was taken",
+        "a waiter was granted its lock",
+        "a worker held a job with a valid lease",
+        "an idle worker was woken for a job",
+    ];
+    let missed = Vec::from_iter(tally.unreached_marks(usual.into_iter()));
+    assert!(tally.worlds < 6 || missed.is_empty(), "never met: {missed:?}");
+}
+
 /// Transactions travel in write batches, and share log entries with other writes.
 #[test]
 fn worlds_with_batched_transactions_keep_all_invariants() {

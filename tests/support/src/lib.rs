@@ -41,7 +41,7 @@ pub use self::ports::{free_address, free_addresses};
 pub use self::prerequisites::{skips_without, skips_without_root, skips_without_tmpfs};
 pub use self::processes::{Cluster, ClusterFiles, Identities, SHORT_WAITS, copy_dir, link_dir};
 pub use self::program::{Program, cargo_build};
-pub use self::queues::{end_delays, expire_holds, queue_keys};
+pub use self::queues::{expire_holds, queue_keys};
 pub use self::rot::RottingMap;
 pub use self::running::{RunningProcess, SingleNode};
 pub use self::volume::Volume;

@@ -10,10 +10,10 @@ use std::time::{Duration, SystemTime};
 use raftmap::errors::PutManyError;
 use raftmap::lines::pairs::ImportedPair;
 use raftmap::results::Compared;
-use raftmap::{Clerk, Condition, InternalSpace, Transacted, Transaction, is_internal};
+use raftmap::{Clerk, Condition, Transacted, Transaction};
 use tokio::task::JoinSet;
 
-use super::{ImportBatch, ImportCounts};
+use super::{ImportCounts, PairsByKey};
 
 /// What becomes of a key that the map already has.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -28,8 +28,7 @@ pub(super) enum IfPresent {
 impl IfPresent {
     /// Returns whether `pair` is refused if its key has another value.
     pub(super) fn guards(self, pair: &ImportedPair) -> bool {
-        // Two jobs may have one key in different maps, and neither may be dropped.
-        (self == Self::RefuseOldCopy && pair.version > 0) || is_internal(&pair.key)
+        self == Self::RefuseOldCopy && pair.version > 0
     }
 
     fn overwrites_with(self, pair: &ImportedPair) -> bool {
@@ -42,6 +41,8 @@ pub(super) enum PairError {
     Call(raftmap::Error),
     /// This key has another value in the map.
     OtherValue(Vec<u8>),
+    /// The queue with this name has had other jobs.
+    QueueUsed(Vec<u8>),
 }
 
 /// What has become of a pair.
@@ -61,7 +62,7 @@ pub(super) struct BatchFailure {
 /// Writes the pairs of `batch`, and adds the outcomes to `done`.
 pub(super) async fn put_batch(
     clerk: &Clerk,
-    batch: ImportBatch,
+    batch: PairsByKey,
     if_present: IfPresent,
     done: &mut ImportCounts,
 ) -> Result<(), BatchFailure> {
@@ -124,7 +125,7 @@ pub(super) async fn find_cluster_change(clerk: &Clerk, error: &raftmap::Error) -
 /// nothing.
 pub(super) async fn check_batch(
     clerk: &Clerk,
-    batch: ImportBatch,
+    batch: PairsByKey,
     if_present: IfPresent,
 ) -> Result<(), BatchFailure> {
     let now = SystemTime::now();
@@ -148,17 +149,13 @@ async fn check_no_other_value(clerk: &Clerk, pair: &ImportedPair) -> Result<(), 
     }
 }
 
-/// Writes a pair that has a TTL, whose key must be absent, or that belongs to a work queue.
+/// Writes a pair that has a TTL, or whose key must be absent.
 async fn put_imported_pair(
     clerk: &Clerk,
     pair: &ImportedPair,
     if_present: IfPresent,
 ) -> Result<PairOutcome, PairError> {
     let ImportedPair { key, value, .. } = pair;
-    let job_key = InternalSpace::Queues.name_in(key);
-    let (writer, key) =
-        job_key.map_or((clerk.clone(), &key[..]), |key| (clerk.internal(InternalSpace::Queues), key));
-
     let is_stored = match pair.ttl_at(SystemTime::now()) {
         Some(Duration::ZERO) => return Ok(PairOutcome::Expired),
         Some(ttl) => {
@@ -166,12 +163,12 @@ async fn put_imported_pair(
             if !if_present.overwrites_with(pair) {
                 put = put.when(Condition::absent(key));
             }
-            writer.commit(put).await.map(|ended| matches!(ended, Transacted::Done { .. }))
+            clerk.commit(put).await.map(|ended| matches!(ended, Transacted::Done { .. }))
         }
-        None if if_present.overwrites_with(pair) => writer.put(key, value).await.map(|_| true),
+        None if if_present.overwrites_with(pair) => clerk.put(key, value).await.map(|_| true),
         // Version 0 stands for an absent key.
         None => {
-            writer.compare_and_put(key, 0, value).await.map(|ended| matches!(ended, Compared::Swapped { .. }))
+            clerk.compare_and_put(key, 0, value).await.map(|ended| matches!(ended, Compared::Swapped { .. }))
         }
     };
     if is_stored.map_err(PairError::Call)? {

@@ -3,7 +3,7 @@
 //! 1. Detect the file's format (`formats`), and read the whole file once to validate it (`validate`), so that an
 //!    invalid file changes nothing. Only an export that arrives through a pipe skips this pass.
 //! 2. Read the file again on a thread of its own, which collects the pairs in batches.
-//! 3. Write one batch after another, and the pairs within a batch concurrently (`batches`).
+//! 3. Write one batch after another, and the pairs within a batch concurrently (`batches`). Any jobs follow in their order (`jobs`).
 //! 4. Advance this cluster's log to the log index of the exporting cluster, by writing entries that change nothing
 //!    (`versions`).
 //!
@@ -23,6 +23,7 @@ mod csv;
 mod duplicates;
 mod env;
 mod formats;
+mod jobs;
 mod json;
 mod properties;
 mod rows;
@@ -42,6 +43,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use self::batches::{BatchFailure, IfPresent, PairError, find_cluster_change, put_batch};
 use self::formats::{ImportFileSummary, ImportFormat, ImportOptions};
+use self::jobs::{ImportedJob, JobChoice, JobReader, put_jobs};
 use self::versions::{LogIndexAdvancer, inserted_key_version};
 use crate::cli::args::files::TextReader;
 use crate::cli::args::map::{MapArgs, MapUse};
@@ -70,7 +72,9 @@ exporting cluster's, with no-op entries. If that would take more entries than --
 piped export may fail only at its end, when its keys are already stored. --max-advance 0 imports without advancing, \
 for data that relies on neither. With --json, the field `log_behind` then has the distance that is left.
 
-A job that was running at the export returns to its queue, as if its worker had died.
+The jobs of an export may have been finished since. So a queue gets each job of a file once, however often that is imported, and \
+only if the queue has never had other jobs. If it has, the import stops and asks for --jobs. With --if-absent or --overwrite, it \
+leaves those jobs out. A job that was running at the export waits again.
 
 An import that fails or is interrupted part way prints the line to resume from with --from-line. Starting over is also safe.
 
@@ -158,6 +162,9 @@ pub(crate) struct ImportArgs {
     /// Let an export replace the values that its keys have now, even newer ones
     #[arg(long, conflicts_with = "if_absent")]
     overwrite: bool,
+    /// What becomes of the jobs of an export. Default: only queues that have never had other jobs get them
+    #[arg(long, value_enum)]
+    jobs: Option<JobChoice>,
     /// Accept a file whose last line has no pair count, or a wrong one
     #[arg(long)]
     partial: bool,
@@ -172,7 +179,15 @@ pub(crate) struct ImportArgs {
 }
 
 /// The pairs that are written concurrently, by key. Each key occurs once, so the order of the writes does not matter.
-type ImportBatch = BTreeMap<Vec<u8>, ImportedPair>;
+type PairsByKey = BTreeMap<Vec<u8>, ImportedPair>;
+
+/// The pairs and the jobs of some consecutive lines.
+#[derive(Default)]
+struct ImportBatch {
+    pairs: PairsByKey,
+    jobs: Vec<ImportedJob>,
+    last_line: usize,
+}
 
 /// The input after validation, positioned at its start.
 struct ImportInput {
@@ -191,6 +206,10 @@ struct ImportCounts {
     kept: u64,
     /// The number of pairs that were skipped because their TTLs had passed.
     expired: u64,
+    /// The number of jobs that were added.
+    jobs_added: u64,
+    /// The number of jobs that were not, because they may have run in this map, or by request.
+    jobs_left_out: u64,
 }
 
 /// Validates the file, and then writes it batch by batch until it ends or a stop signal arrives.
@@ -230,20 +249,20 @@ async fn put_pairs(
     while let Some(batch) = batches.recv().await {
         // Advance the log past the batch's inserted keys before they are written, so that no concurrent `insert` can
         // replace one of them.
-        let inserted: Vec<u64> = batch.values().filter_map(inserted_key_version).collect();
+        let inserted: Vec<u64> = batch.pairs.values().filter_map(inserted_key_version).collect();
         let advanced = async {
             versions.reject_unreachable_insert_version(inserted.iter().copied().max()).await?;
             versions.advance_past(inserted, &mut progress).await.map_err(log_advance_failure)
         };
         advanced.await.map_err(|failure| with_resume_hint(failure, &done, Some(next_line.get())))?;
-        if versions.is_log_behind() && batch.keys().any(|key| raftmap::is_internal(key)) {
-            let why = "the file has jobs, which later pushes would replace while the log is behind: raise --max-advance";
-            return Err(with_resume_hint(CliFailure::not_done(why), &done, Some(next_line.get())));
-        }
 
-        index = batch.values().map(|pair| pair.version).fold(index, u64::max);
-        let last_line = batch.values().map(|pair| pair.line).max().unwrap_or(0);
-        if let Err(failed) = put_batch(clerk, batch, args.if_present(), &mut done).await {
+        index = batch.pairs.values().map(|pair| pair.version).fold(index, u64::max);
+        let ImportBatch { pairs, jobs, last_line } = batch;
+        let written = async {
+            put_batch(clerk, pairs, args.if_present(), &mut done).await?;
+            put_jobs(clerk, &jobs, args.jobs, args.if_present(), &mut done).await
+        };
+        if let Err(failed) = written.await {
             return Err(batch_failure(clerk, failed, format, &done).await);
         }
 
@@ -274,6 +293,12 @@ async fn put_pairs(
     // If closing fails, the session expires.
     let _expires = clerk.close_session().await;
 
+    if done.jobs_left_out > 0 && args.jobs.is_none() {
+        args.print_note_about_input(&format!(
+            "{} jobs were left out, because they may have run in this map: `--jobs add` adds those that no import of this file has added",
+            done.jobs_left_out
+        ));
+    }
     print_result(done, args.if_absent, missing, style)
 }
 
@@ -287,10 +312,11 @@ async fn batch_failure(
     let BatchFailure { line, error } = failed;
     let error = match error {
         PairError::Call(error) => error,
-        PairError::OtherValue(key) if raftmap::is_internal(&key) => {
+        PairError::QueueUsed(name) => {
             let failure = CliFailure::not_done(format!(
-                "line {line}: a queue of the map has another job in the place of this one: let its workers empty that \
-                 queue first"
+                "line {line}: the queue `{}` has had other jobs, so those of the file may have run here: `--jobs add` adds \
+                 them all the same, and `--jobs skip` leaves them out",
+                output::escape_for_terminal(&name)
             ));
             return with_resume_hint(failure, done, Some(line));
         }
@@ -336,7 +362,7 @@ fn print_result(
     missing: Option<u64>,
     style: OutputStyle,
 ) -> CliCommandResult {
-    let ImportCounts { put, kept, expired } = done;
+    let ImportCounts { put, kept, expired, jobs_added, jobs_left_out } = done;
     let mut message = format!("{put} pairs put");
     let mut object = json!({ "put": put, "kept": kept });
     if if_absent || kept > 0 {
@@ -345,6 +371,13 @@ fn print_result(
     if expired > 0 {
         message += &format!(", {expired} had expired");
         object["expired"] = expired.into();
+    }
+    if jobs_added + jobs_left_out > 0 {
+        message += &format!(", {jobs_added} jobs added");
+        (object["jobs_added"], object["jobs_left_out"]) = (jobs_added.into(), jobs_left_out.into());
+    }
+    if jobs_left_out > 0 {
+        message += &format!(", {jobs_left_out} jobs left out");
     }
     if let Some(entries) = missing {
         object["log_behind"] = entries.into();
@@ -429,10 +462,13 @@ impl ImportArgs {
         // The thread is never joined, because it may still be blocked on a pipe when the command ends. If it cannot
         // start, `summary_sender` is dropped, which the receiver reports as an error.
         let _detached = std::thread::Builder::new().name("raftmap-import".into()).spawn(move || {
-            let mut batcher = Batcher { sender, batch: ImportBatch::new(), bytes: 0, if_absent };
+            let mut batcher = Batcher { sender, batch: ImportBatch::default(), bytes: 0, if_absent };
+            let mut jobs = JobReader::default();
             let read = format.read(input, &options, &mut |pair| {
+                // A job's identity depends on the lines before it, even on those that are skipped.
+                let job = jobs.read(&pair)?;
                 let is_wanted = pair.line >= from_line && !replaced.contains(&pair.line);
-                if is_wanted { batcher.add(pair) } else { Ok(()) }
+                if is_wanted { batcher.add(pair, job) } else { Ok(()) }
             });
 
             // After a successful read, the last batch is sent even though it is not full.
@@ -455,24 +491,21 @@ struct Batcher {
 }
 
 impl Batcher {
-    /// Adds `pair` to the batch, and sends the batch if it is then full.
-    fn add(&mut self, pair: ImportedPair) -> Result<(), String> {
+    /// Adds `pair` to the batch, or the `job` that it completes, and sends the batch if it is then full.
+    fn add(&mut self, pair: ImportedPair, job: Option<ImportedJob>) -> Result<(), String> {
+        self.bytes += pair.key.len() + pair.value.len();
+        self.batch.last_line = pair.line;
+        self.batch.jobs.extend(job);
         // Of two pairs with one key, keep the one that sequential puts would leave in the map: the last, or with
         // `--if-absent` the first.
-        if self.if_absent && self.batch.contains_key(&pair.key) {
-            return Ok(());
-        }
-        // The pairs of a batch are written in any order, and a worker must not find a delayed job without its timer.
-        let is_timer =
-            |pair: &ImportedPair| raftmap::is_internal(&pair.key) && pair.ttl.or(pair.until).is_some();
-        if !is_timer(&pair) && self.batch.last_key_value().is_some_and(|(_, last)| is_timer(last)) {
-            self.send()?;
+        if jobs::queue_with_key(&pair.key).is_none()
+            && !(self.if_absent && self.batch.pairs.contains_key(&pair.key))
+        {
+            self.batch.pairs.insert(pair.key.clone(), pair);
         }
 
-        self.bytes += pair.key.len() + pair.value.len();
-        self.batch.insert(pair.key.clone(), pair);
-
-        let is_full = self.batch.len() >= IMPORT_BATCH_PAIRS_MAX || self.bytes >= IMPORT_BATCH_BYTES;
+        let length = self.batch.pairs.len() + self.batch.jobs.len();
+        let is_full = length >= IMPORT_BATCH_PAIRS_MAX || self.bytes >= IMPORT_BATCH_BYTES;
         if is_full { self.send() } else { Ok(()) }
     }
 
@@ -487,7 +520,7 @@ impl Batcher {
 /// Adds to `failure` how many pairs are already stored and the `line` from which to resume. The exit code becomes 3
 /// (`Unknown`), because "not done" would be untrue. Leaves `failure` unchanged if no pair is stored yet.
 fn with_resume_hint(failure: CliFailure, done: &ImportCounts, line: Option<usize>) -> CliFailure {
-    let there = done.put + done.kept;
+    let there = done.put + done.kept + done.jobs_added;
     if there == 0 {
         return failure;
     }

@@ -30,11 +30,12 @@ use std::path::Path;
 
 use raftmap::lines::pairs::ImportedPair;
 use raftmap::settings::Limits;
-use raftmap::{Clerk, InternalSpace};
+use raftmap::{Clerk, Transaction};
 
 use super::batches::{IfPresent, check_batch};
 use super::duplicates::DuplicateKeyDetector;
 use super::formats::{self, ImportFileSummary, ImportFormat};
+use super::jobs::{self, JobReader};
 use super::spool::SpoolingReader;
 use super::versions::{LogIndexAdvancer, inserted_key_version};
 use super::{ImportArgs, ImportCounts, ImportInput, batch_failure};
@@ -146,8 +147,8 @@ impl ImportArgs {
         let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
 
         while let Some(batch) = batches.recv().await {
-            let line = batch.values().map(|pair| pair.line).max().unwrap_or(0);
-            if let Err(failed) = check_batch(clerk, batch, self.if_present()).await {
+            let line = batch.last_line;
+            if let Err(failed) = check_batch(clerk, batch.pairs, self.if_present()).await {
                 return Err(batch_failure(clerk, failed, format, &ImportCounts::default()).await);
             }
             progress.report_if_due(|| format!("comparing line {line} with the map"));
@@ -166,7 +167,7 @@ impl ImportArgs {
     ) -> Result<(ImportFileSummary, LogNeeds), CliFailure> {
         let unit = format.position_unit();
         let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
-        let mut needs = LogNeeds::default();
+        let (mut needs, mut jobs) = (LogNeeds::default(), JobReader::default());
         // A restricted certificate may write only the keys with certain prefixes. `self.cluster` holds the flags that
         // select the map. With `--dir` they select a local map without a network, which has no certificates.
         let rights = if self.cluster.dir.is_none() { self.cluster.certificate_rights() } else { None };
@@ -178,17 +179,24 @@ impl ImportArgs {
         let summary = format.read(input, &self.options(), &mut |pair| {
             let ImportedPair { line, ref key, ref value, .. } = pair;
             progress.report_if_due(|| format!("checking {unit} {line}"));
+            let job = jobs.read(&pair)?;
             if line < self.from_line {
                 return Ok(());
             }
 
             duplicates.check(format, &pair)?;
-            let name = InternalSpace::Queues.name_in(key).unwrap_or(key);
+            let queue = jobs::queue_with_key(key).map(|queue| [queue.name(), b"/"].concat());
+            let name = queue.as_ref().unwrap_or(key);
             let may_write = rights.as_ref().is_none_or(|rights| rights.writable().any(|prefix| name.starts_with(prefix)));
             if !may_write {
                 exit = CliExitCode::NotDone;
-                let key = String::from_utf8_lossy(key);
+                let key = String::from_utf8_lossy(name);
                 return Err(format!("{unit} {line}: permission denied: this certificate does not allow writing the key {key:?}"));
+            }
+
+            if queue.is_some() {
+                let fits = job.map_or(Ok(()), |job| job.add_to(Transaction::new(), false, limits).check(limits));
+                return fits.map_err(|error| format!("{unit} {line}: {error}"));
             }
 
             // Track the highest log index in an inserted key. An ordinary key gives `None`, which is below every

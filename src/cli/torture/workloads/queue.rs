@@ -1,7 +1,7 @@
 //! The workload of a work queue: each job takes effect exactly once, and none is lost or stuck.
 //!
 //! Each job has a *receipt*, a key that is named in its value. The push adds [`PUSHED`] to the receipt, and the worker that
-//! finishes the job adds 1. Workers also retry and drop jobs, and those that are set aside are pushed again.
+//! finishes the job adds 1. Workers also retry, release, fail and drop jobs, and those that are set aside are pushed again.
 
 use raftmap::queue::Queue;
 use raftmap::storage::random::SplitMix64;
@@ -82,6 +82,8 @@ async fn finish_jobs(queue: Queue, mut random: SplitMix64) -> u64 {
             0 => continue,
             1 => job.retry().await,
             2 => job.retry_after(WORKLOAD_STEP_PAUSE).await,
+            4 => job.release().await,
+            5 => job.fail("by chance").await,
             choice => {
                 // A slow job is likely to be running when a fault begins.
                 sleep(WORKLOAD_STEP_PAUSE * if choice == 3 { 8 } else { 0 }).await;

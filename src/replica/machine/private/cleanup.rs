@@ -1,8 +1,7 @@
 //! The cleanup with which a private map starts.
 //!
 //! No client of a private map outlives a [run](super). So before the map serves requests, it closes all sessions, and
-//! deletes the [leased](crate::kv::LeasedKeyExpiry) keys, such as locks, that earlier clients held. It also removes the keys that
-//! have expired.
+//! ends the leases of earlier clients. It also removes the keys that have expired, which frees what those leases own.
 //!
 //! In two cases the clients are still alive, so the cleanup removes only the expired keys:
 //!
@@ -11,31 +10,27 @@
 //! - The map has [missed the end of a TTL](super::time) in the middle of a run, for example because its process
 //!   was suspended.
 //!
-//! After a writer on another mount, nothing shows whether its clients are alive. The cleanup then *spares* the leased
-//! keys: it sets each one's TTL again, to the same end but without the mark of a lease. Such a key lasts until its TTL
-//! ends, whatever opens follow.
+//! After a writer on another mount, nothing shows whether its clients are alive. The cleanup then *spares* the leases:
+//! each lasts until its TTL ends, whatever opens follow.
 //!
 //! The cleanup works in rounds. Each round proposes ordinary log entries for what the applied map still holds. So a
 //! crash at any point leaves the rest to the next run, and a map without leftovers writes nothing. None of these
 //! entries counts against the quota.
 //!
 //! For example, a program crashes with one open session and one lock. In the next run, the first round closes that
-//! session, opens another, deletes the lock, and closes the new session. The second round finds nothing, and ends the
-//! cleanup. Until then, reads wait and writes get `Busy`.
+//! session and ends the lease. In the second, a tick frees the lock. The third finds nothing, and ends the cleanup. Until then,
+//! reads wait and writes get `Busy`.
 
 use std::time::Duration;
 
 use raftmap_storage::types::Position;
 
 use super::{PrivateRun, RunKind};
-use crate::kv::{
-    Command, LeaseKind, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine,
-    Transact, Transaction, Write,
-};
+use crate::kv::{LogTime, Proposal, Request, StateMachine};
 use crate::replica::machine::{Replica, ReplicaEnvironment};
 use crate::wire::client::Refusal;
 
-/// The maximum number of sessions, and also of leased keys, that one round removes.
+/// The maximum number of sessions that one round removes.
 const STARTUP_REMOVALS_PER_ROUND_MAX: usize = 16_384;
 /// The maximum number of `Tick` entries in one round. Such an entry only advances the time, and so removes up to a
 /// thousand expired keys.
@@ -51,14 +46,14 @@ pub(super) struct StartupCleanup {
     started_at: Option<(Duration, LogTime)>,
     /// Whether the log refuses the cleanup's entries. Reads are then served without waiting for the cleanup.
     is_stalled: bool,
-    /// Whether sessions and leased keys are kept, so that only expired keys are removed.
+    /// Whether sessions and leases are kept, so that only expired keys are removed.
     pub(super) keeps_clients: bool,
-    /// Whether the leased keys become ordinary keys with a TTL, because their holders may run on another mount.
+    /// Whether the leases are left to their TTLs, because their clients may run on another mount.
     pub(super) spares_leases: bool,
     /// Whether the map has already served requests in this run, and is only catching up after a pause.
     is_mid_run: bool,
-    /// Whether a leased key lies in a damaged block. The leased keys that remain are then left to their TTLs.
-    has_met_damage: bool,
+    /// Whether the entry that ends or spares the leases is in the log, or cannot be for damage.
+    has_ended_leases: bool,
 }
 
 impl StartupCleanup {
@@ -69,63 +64,26 @@ impl StartupCleanup {
         at: LogTime,
         mut append: impl FnMut(Request) -> Result<Position, Refusal>,
     ) -> Result<(), Refusal> {
-        let has_leased_keys = !self.has_met_damage && map.leased_keys(LeaseKind::Private).next().is_some();
-        let writes_leased_keys = has_leased_keys && (self.spares_leases || !self.keeps_clients);
-
-        // The writes to leased keys need a session, which must fit within the limit on sessions.
-        let is_at_limit = map.sessions_len() >= map.limits().sessions as usize;
-        let closed_max = if self.keeps_clients {
-            usize::from(writes_leased_keys && is_at_limit)
-        } else {
-            STARTUP_REMOVALS_PER_ROUND_MAX
-        };
+        let closed_max = if self.keeps_clients { 0 } else { STARTUP_REMOVALS_PER_ROUND_MAX };
         for (session, owner) in map.session_owners().take(closed_max) {
             append(Request::Close { owner, session })?;
         }
 
-        let has_closed_enough = self.keeps_clients || map.sessions_len() <= closed_max;
-        if writes_leased_keys && has_closed_enough {
-            self.propose_writes_to_leased_keys(map, at, &mut append)?;
+        let spares = self.spares_leases;
+        if !self.has_ended_leases
+            && (spares || !self.keeps_clients)
+            && map.has_private_leases(spares).unwrap_or(true)
+        {
+            match append(Request::EndPrivateLeases { spares }) {
+                Err(refusal) if refusal.damage().is_none() => return Err(refusal),
+                Ok(_) | Err(_) => self.has_ended_leases = true,
+            }
         }
 
         // Each `Tick` entry removes a batch of expired keys.
         for _ in 0..map.expiry_ticks_needed(at, EXPIRY_ENTRIES_PER_ROUND_MAX) {
             append(Request::Tick)?;
         }
-        Ok(())
-    }
-
-    /// Deletes or spares one round's worth of the leased keys in `map`, in a session that is opened and closed for the
-    /// purpose.
-    fn propose_writes_to_leased_keys(
-        &mut self,
-        map: &StateMachine,
-        at: LogTime,
-        mut append: impl FnMut(Request) -> Result<Position, Refusal>,
-    ) -> Result<(), Refusal> {
-        // A session's id is the index of the entry that opens it.
-        let owner = SessionOwner::default();
-        let opened = append(Request::Open { owner })?;
-        let session = SessionId(opened.index.0);
-
-        for (sequence, (key, end)) in
-            (1..).zip(map.leased_keys(LeaseKind::Private).take(STARTUP_REMOVALS_PER_ROUND_MAX))
-        {
-            let id = RequestId { session, sequence, acked_below: sequence };
-            let request = if self.spares_leases {
-                let left = Duration::from_millis(end.0.saturating_sub(at.0));
-                let transaction = Transaction::new().touch(key, left);
-                Request::Transact { owner, transact: Transact { id, transaction } }
-            } else {
-                Request::Write { owner, write: Write { id, command: Command::Delete { key } } }
-            };
-            match append(request) {
-                Err(refusal) if refusal.damage().is_some() => self.has_met_damage = true,
-                result => _ = result?,
-            }
-        }
-
-        append(Request::Close { owner, session })?;
         Ok(())
     }
 }
@@ -159,7 +117,7 @@ impl RunKind {
         self.cleanup().is_some()
     }
 
-    /// Refuses a write while a cleanup is under way, because the cleanup would take the write's session or leased key
+    /// Refuses a write while a cleanup is under way, because the cleanup would take the write's session or lease
     /// for a leftover.
     pub(in crate::replica::machine) fn check_cleanup_finished(
         &self,
@@ -184,7 +142,7 @@ impl Replica {
             // A member has no cleanup. The leases stay until their TTLs end, or a later private map spares them.
             RunKind::Member(_) => {
                 self.map.applied_index() < self.raft.last_index()
-                    || self.map.leased_keys(LeaseKind::Private).next().is_some()
+                    || self.map.has_private_leases(true).unwrap_or(true)
             }
         }
     }

@@ -65,7 +65,7 @@ impl PrivateRun {
         self.cleanup.get_or_insert_default().keeps_clients = keeps_clients;
     }
 
-    /// Makes the cleanup leave every leased key to its TTL, for this run and all later ones.
+    /// Makes the cleanup leave every lease to its TTL, for this run and all later ones.
     pub fn spare_earlier_leases(&mut self) {
         self.cleanup.get_or_insert_default().spares_leases = true;
     }

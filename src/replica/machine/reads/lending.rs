@@ -109,11 +109,13 @@ impl Replica {
         // - Its cluster is not initialized yet, or is a restored copy that waits for `init`.
         // - It has yet to apply the log that it found at startup.
         // - It still holds locks or expired keys that a cleanup is about to remove, or does not know the time.
+        // - Its queues may lack their old jobs.
         // - One of its tables is damaged.
         if self.check_fault().is_err()
             || !self.is_in_serving_cluster()
             || applied.index < self.recovered_last_index
             || self.holds_back_reads()
+            || self.is_converting_jobs()
             || self.tables.awaits_repair()
         {
             return None;

@@ -13,7 +13,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
-use crate::kv::WatchRequest;
+use super::takers::Takers;
+use crate::kv::{KeyEffect, WatchRequest};
 use crate::replica::machine::{ClientId, Requester};
 
 /// The maximum number of watch requests that one connection may have waiting. Further requests get `Busy`.
@@ -43,6 +44,8 @@ pub(super) struct ParkedWatches {
     parked: BTreeMap<ParkedId, ParkedWatch>,
     /// The index of `parked`, by the prefix that all keys of a request have in common.
     by_prefix: BTreeMap<Vec<u8>, BTreeSet<ParkedId>>,
+    /// The index of the requests that wait for a job, which are not in `by_prefix`.
+    takers: Takers<ParkedId>,
     /// The requests whose wait has ended, and that are still to be answered.
     woken: VecDeque<ParkedWatch>,
     /// The number of parked or woken requests of each connection.
@@ -74,13 +77,22 @@ impl ParkedWatches {
 
         self.last_sequence += 1;
         let id = (self.ticks + u64::from(ticks), self.last_sequence);
-        self.by_prefix.entry(watch.keys.common_prefix().to_vec()).or_default().insert(id);
+        if watch.awaits_job {
+            self.takers.insert(watch.keys.start_key(), id);
+        } else {
+            self.by_prefix.entry(watch.keys.common_prefix().to_vec()).or_default().insert(id);
+        }
         self.parked.insert(id, ParkedWatch { requester, unchanged_through: watch.after, watch });
         true
     }
 
     /// Wakes the requests that watch `key`, which the entry at `index` has changed.
-    pub(in crate::replica::machine) fn on_key_changed(&mut self, index: u64, key: &[u8]) {
+    pub(in crate::replica::machine) fn on_key_changed(
+        &mut self,
+        index: u64,
+        key: &[u8],
+        effect: KeyEffect<'_>,
+    ) {
         if self.parked.is_empty() {
             return;
         }
@@ -93,7 +105,7 @@ impl ParkedWatches {
                 .is_some_and(|parked| parked.watch.after < index && parked.watch.keys.reaches(key))
         });
 
-        for id in concerned {
+        for id in concerned.into_iter().chain(self.takers.on_key_changed(self.ticks, key, effect)) {
             self.wake(id, index - 1);
         }
     }
@@ -119,12 +131,16 @@ impl ParkedWatches {
     /// Returns the ticks until the first request times out, or `None` if no request is parked.
     pub(in crate::replica::machine) fn ticks_until_timeout(&self) -> Option<u32> {
         let (due, _) = self.parked.keys().next()?;
+        let due = self.takers.next_tick().map_or(*due, |tick| tick.min(*due));
         Some(u32::try_from(due.saturating_sub(self.ticks)).unwrap_or(u32::MAX))
     }
 
     /// Advances time by one tick, and wakes the requests that have timed out. `applied` is the map's applied index.
     pub(in crate::replica::machine) fn tick(&mut self, applied: u64) {
         self.ticks += 1;
+        for id in self.takers.on_tick(self.ticks) {
+            self.wake(id, applied);
+        }
         while let Some(&(due, sequence)) = self.parked.keys().next()
             && due <= self.ticks
         {
@@ -144,6 +160,7 @@ impl ParkedWatches {
         let Some(mut parked) = self.parked.remove(&id) else { return };
 
         // Remove the request from the index, and leave no empty collection behind.
+        self.takers.remove(parked.watch.keys.start_key(), id);
         let prefix = parked.watch.keys.common_prefix();
         if let Some(ids) = self.by_prefix.get_mut(prefix) {
             ids.remove(&id);

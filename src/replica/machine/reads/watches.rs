@@ -117,7 +117,7 @@ impl Watches {
         effect: KeyEffect<'_>,
     ) {
         self.history.record_change(index, key, effect);
-        self.parked.on_key_changed(index, key);
+        self.parked.on_key_changed(index, key, effect);
     }
 
     /// Returns the ticks until the first request times out, or `None` if no request is parked.
@@ -152,6 +152,16 @@ impl Watches {
         context: WatchContext<'_>,
         effects: &mut impl ReplicaEnvironment,
     ) -> Result<usize, Box<WatchRequest>> {
+        if watch.awaits_job {
+            // If the queue's record needs the disk, the worker reads it, and asks again.
+            if context.map.queue_record(watch.keys.start_key()).is_ok_and(|queue| queue.due == 0) {
+                self.park(requester, watch, WATCH_WAIT_MS_MAX, effects);
+            } else {
+                send_watch_response(requester, Ok(wake_up_call(&context)), effects);
+            }
+            return Ok(1);
+        }
+
         self.was_requested = true;
         self.history.set_bytes_max(self.history_bytes);
 
@@ -218,6 +228,11 @@ impl Watches {
     ) -> Option<usize> {
         let ParkedWatch { requester, mut watch, unchanged_through } = self.parked.next_woken()?;
 
+        if watch.awaits_job && context.map.applied().index.0 >= watch.after {
+            send_watch_response(requester, Ok(wake_up_call(context)), effects);
+            return Some(1);
+        }
+
         // Redirect if this member has not caught up with the client, or its history has a gap.
         if context.map.applied().index.0 < watch.after
             || self.leader_may_remember_more(context, &watch.keys, unchanged_through)
@@ -251,6 +266,12 @@ impl Watches {
             send_watch_response(parked.requester, Err(refusal.clone()), effects);
         }
     }
+}
+
+/// Returns the response that lets an idle worker look at its queue.
+fn wake_up_call(context: &WatchContext<'_>) -> WatchResponse {
+    let applied = context.map.applied().index.0;
+    WatchResponse::without_changes(applied..applied)
 }
 
 fn send_watch_response(

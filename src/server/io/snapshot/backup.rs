@@ -20,7 +20,6 @@ use bytes::Bytes;
 use raftmap_storage::table::TableError;
 
 use super::fields::SnapshotFields;
-use super::lease_marks::LeaseMarks;
 use super::save::encode_configuration;
 use crate::kv::{ReadResult, SnapshotChunks, SnapshotImage};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
@@ -101,9 +100,7 @@ impl BackupImages {
         let bad_request = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
         let membership = configuration.membership();
         let is_alone = configuration.members.len() == 1;
-        let mut configuration = configuration.clone();
-        LeaseMarks::add_to(&mut configuration, image.keys_held_by_leases(crate::kv::LeaseKind::Private));
-        let configuration = encode_configuration(&configuration).map_err(bad_request)?;
+        let configuration = encode_configuration(configuration).map_err(bad_request)?;
 
         let number = self.next_id;
         let position = image.applied();

@@ -35,7 +35,6 @@
 
 pub mod backup;
 pub(crate) mod fields;
-pub(crate) mod lease_marks;
 pub mod load;
 pub mod receive;
 pub mod save;

@@ -83,6 +83,28 @@ pub(super) fn rows() -> Vec<Vec<Row>> {
             it.across(|| job.retry()).unwrap();
             assert_counts(it, [0, 0, 1]);
         }),
+        both!("Job::done_and_take", |it| {
+            let job = taken!(it, 1);
+            it.wait(it.own.queue("jobs").push("next")).unwrap();
+            let next = it.across(|| job.done_and_take()).unwrap().unwrap();
+            assert_eq!((&next.value()[..], next.attempts()), (&b"next"[..], 1));
+            assert_counts(it, [0, 1, 0]);
+        }),
+        both!("Job::retry_because", |it| {
+            let job = taken!(it, 1);
+            it.across(|| job.retry_because("why")).unwrap();
+            assert_counts(it, [0, 0, 1]);
+        }),
+        both!("Job::release", |it| {
+            let job = taken!(it, 2);
+            it.across(|| job.release()).unwrap();
+            assert_counts(it, [1, 0, 0]);
+        }),
+        both!("Job::fail", |it| {
+            let job = taken!(it, 2);
+            it.across(|| job.fail("why")).unwrap();
+            assert_counts(it, [0, 0, 1]);
+        }),
         both!("Job::retry_after", |it| {
             let job = taken!(it, 2);
             it.across(|| job.retry_after(HOUR)).unwrap();

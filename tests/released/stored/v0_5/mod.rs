@@ -7,8 +7,8 @@ use raftmap::{Clerk, ConnectOptions, Keys, OpenOptions};
 use support::{DEADLINE, Program};
 
 use super::checks::{
-    assert_has_cluster_state, assert_same_export, check_private_map, check_restore, import_and_check,
-    open_private_map, wait_for_expiries, write_more,
+    assert_has_cluster_state, assert_same_export, check_private_map, check_restore, end_old_claims,
+    import_and_check, open_private_map, wait_for_expiries, write_more,
 };
 use super::fixtures::v0_4::ALONE;
 use super::fixtures::v0_5::{
@@ -56,6 +56,7 @@ fn the_released_shared_map_whose_host_was_killed_gets_a_new_host_and_serves_a_gu
     let guest = open_private_map(&dir, OpenOptions::new().guest());
 
     let now = host.block_on(wait_for_expiries(host.clerk(), &written, written.index.unwrap()));
+    guest.block_on(end_old_claims(guest.clerk(), &now));
     guest.block_on(assert_has_pairs(guest.clerk(), &now));
     assert_eq!(guest.holder(GUESTS_LOCK).unwrap(), None);
 

@@ -35,7 +35,7 @@ async fn a_cluster_is_restored_from_the_released_backup_of_tables() {
 }
 
 #[test]
-fn a_private_map_is_restored_from_the_backup_that_a_released_guest_took_without_the_keys_of_its_leases() {
+fn a_private_map_is_restored_from_the_backup_that_a_released_guest_took() {
     opens::check_backup_of_guest(RELEASE);
 }
 
@@ -46,7 +46,7 @@ fn the_released_backup_verifies_and_exports_the_same_pairs_as_the_release_did() 
 
 /// `python/test_stored.py` reads all values of that map.
 #[test]
-fn the_released_map_of_python_and_its_backup_give_a_rust_program_the_same_pairs_and_no_lock() {
+fn the_released_map_of_python_and_its_backup_give_a_rust_program_the_same_pairs() {
     opens::check_map_of_python(RELEASE);
 }
 

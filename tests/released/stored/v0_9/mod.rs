@@ -47,7 +47,7 @@ async fn a_cluster_is_restored_from_the_released_backup_of_tables() {
 }
 
 #[test]
-fn a_private_map_is_restored_from_the_backup_that_a_released_guest_took_without_the_keys_of_its_leases() {
+fn a_private_map_is_restored_from_the_backup_that_a_released_guest_took() {
     opens::check_backup_of_guest(RELEASE);
 }
 
@@ -83,10 +83,8 @@ async fn the_released_export_file_is_imported_with_its_ttls_and_jobs() {
     found(&mut cluster, &Program::current(), &[]);
 
     import_and_check(&cluster, &folder.path().join(EXPORT), &written).await;
-    // An export has the holds of running jobs as keys with a TTL, which may be left if the fixture is new.
-    support::expire_holds(&cluster.clerk()).await;
     for label in &written.features {
-        check_jobs(&cluster.clerk(), label, Holds::Released).await;
+        check_jobs(&cluster.clerk(), label).await;
     }
 }
 

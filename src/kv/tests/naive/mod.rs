@@ -3,7 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use self::property::{Entry, Property};
 use super::*;
+
+mod property;
 
 #[derive(Default)]
 pub(super) struct Model {
@@ -13,6 +16,7 @@ pub(super) struct Model {
     /// The expiry time of each key with a TTL.
     pub(super) expiries: Expiries,
     pub(super) sessions: BTreeMap<u64, ModelSession>,
+    pub(super) property: Property,
 }
 
 pub(super) struct ModelSession {
@@ -57,6 +61,7 @@ impl Model {
                     *end = end.saturating_add(outage);
                 }
             }
+            self.entry().postpone(outage);
         }
         self.time = self.time.max(proposal.at.0);
         let (now, ttl) = (self.time, limits.session_ttl_ms);
@@ -64,21 +69,21 @@ impl Model {
         let most = match &proposal.request {
             Request::Tick => 1_024,
             Request::ShortTick { keys_max } => usize::from(*keys_max).min(1_024),
-            Request::Resume { .. } => 0,
+            Request::Resume { .. } | Request::EndPrivateLeases { .. } | Request::ConvertJobs => 0,
             Request::Transact { transact, .. } => 1 + transact.transaction.parts().1.len(),
             Request::Open { .. } | Request::Close { .. } | Request::Write { .. } | Request::Cancel { .. } => {
                 1
             }
         };
-        let over = self.expiries.iter().filter(|(_, end)| **end <= now);
-        let mut over: Vec<_> = over.map(|(key, end)| (*end, key.clone())).collect();
-        over.sort();
-        for (_, key) in over.into_iter().take(most) {
-            self.pairs.remove(&key);
-            self.expiries.remove(&key);
-        }
+        self.entry().expire(most);
         match &proposal.request {
-            Request::Tick | Request::ShortTick { .. } | Request::Resume { .. } => ApplyOutcome::Ticked,
+            Request::Tick | Request::ShortTick { .. } | Request::Resume { .. } | Request::ConvertJobs => {
+                ApplyOutcome::Ticked
+            }
+            Request::EndPrivateLeases { spares } => {
+                self.entry().end_private_leases(*spares);
+                ApplyOutcome::Ticked
+            }
             Request::Cancel { owner, id } => self.execute(
                 limits,
                 *owner,
@@ -116,6 +121,11 @@ impl Model {
                 self.execute(limits, *owner, session.0, (*sequence, *acked_below), requested)
             }
         }
+    }
+
+    fn entry(&mut self) -> Entry<'_> {
+        let Self { pairs, expiries, property: all, index, time, .. } = self;
+        Entry { pairs, expiries, all, version: *index, now: *time }
     }
 
     fn execute(
@@ -172,8 +182,9 @@ impl Model {
                 (ModelResult::Reply(reply), executed(self.index, reply))
             }
             ModelWrite::Transaction(transaction) => {
-                let (pairs, expiries) = (&mut self.pairs, &mut self.expiries);
-                let result = transact(pairs, expiries, limits, (self.index, self.time), transaction);
+                let (pairs, expiries, all) = (&mut self.pairs, &mut self.expiries, &mut self.property);
+                let entry = Entry { pairs, expiries, all, version: self.index, now: self.time };
+                let result = transact(entry, limits, owner, transaction);
                 (ModelResult::Transacted(result), ApplyOutcome::Transacted { at: Index(self.index), result })
             }
         };
@@ -227,18 +238,20 @@ impl Model {
         assert_eq!(map.log_time().0, self.time);
         assert_eq!(map.len(), self.pairs.len());
         let data: usize = self.pairs.iter().map(|(key, (value, _))| key.len() + value.len()).sum();
-        assert_eq!(map.data_bytes(), data as u64);
+        assert!(map.data_bytes() == data as u64 || !self.property.is_untouched(), "the sizes differ");
+        self.property.assert_equals(map);
         let page = map
             .scan(&Scan { keys: Keys::Prefix(Bytes::new()), after: None, limit: SCAN_PAGE_PAIRS_MAX })
             .unwrap();
         let found = page.pairs.iter().map(|pair| (pair.key.to_vec(), (pair.value.to_vec(), pair.version)));
         assert!(found.eq(self.pairs.clone()), "pairs differ");
-        assert_eq!(map.keys_with_ttl_count(), self.expiries.len());
-        for (key, end) in &self.expiries {
+        let expiries = Expiries::from_iter(self.property.expiries().into_iter().chain(self.expiries.clone()));
+        assert_eq!(map.keys_with_ttl_count(), expiries.len());
+        for (key, end) in &expiries {
             let left = map.remaining_ttl(key).unwrap().map(|left| left.as_millis() as u64);
             assert_eq!(left, Some(end.saturating_sub(self.time)));
         }
-        let earliest = self.expiries.values().min().copied().map(LogTime);
+        let earliest = expiries.values().min().copied().map(LogTime);
         match map.has_tables() {
             true => assert!(
                 map.next_key_expiry() <= earliest && map.next_key_expiry().is_some() == earliest.is_some()
@@ -253,10 +266,9 @@ impl Model {
 
 /// Runs the steps on a copy, which replaces the map if all succeed.
 fn transact(
-    pairs: &mut ModelPairs,
-    expiries: &mut Expiries,
+    Entry { pairs, expiries, all, version, now }: Entry<'_>,
     limits: &Limits,
-    (version, now): (u64, u64),
+    owner: SessionOwner,
     transaction: &Transaction,
 ) -> Result<Transacted, Aborted> {
     if transaction.check_parts(limits).is_err() {
@@ -264,11 +276,12 @@ fn transact(
     }
     let (conditions, steps) = transaction.parts();
     for (condition, requested) in conditions.iter().enumerate() {
-        if let Some(current) = found_if_unmet(pairs, requested) {
+        if let Some(current) = found_if_unmet(pairs, all, requested) {
             return Ok(Transacted::Unmet { condition, current });
         }
     }
     let (mut next, mut next_expiries, mut number) = (pairs.clone(), expiries.clone(), 0);
+    let mut next_all = all.clone();
     for (step, requested) in steps.iter().enumerate() {
         let value = |key: &[u8]| next.get(key).map_or(Vec::new(), |(value, _)| value.clone());
         let mut set_ttl = |key: &[u8], ttl: &Option<u64>| match ttl {
@@ -320,20 +333,34 @@ fn transact(
                 number = (before - next.len()) as i64;
                 continue;
             }
+            TransactionWriteStep::Perform { key, value, action } => {
+                let mut entry = Entry {
+                    pairs: &mut next,
+                    expiries: &mut next_expiries,
+                    all: &mut next_all,
+                    version,
+                    now,
+                };
+                number = entry
+                    .perform((owner, step, number), **action, key, value)
+                    .map_err(|why| Aborted { step, why })?;
+                continue;
+            }
         };
         if value.len() > limits.value_bytes as usize {
             return Err(Aborted { step, why: AbortReason::TooLong });
         }
         next.insert(key, (value, version));
     }
-    (*pairs, *expiries) = (next, next_expiries);
+    (*pairs, *expiries, *all) = (next, next_expiries, next_all);
     Ok(Transacted::Done { version, number })
 }
 
 /// The version or count that was found, if the condition is not met.
 #[allow(unreachable_patterns, reason = "the fuzz target includes this file, and conditions may become more")]
-fn found_if_unmet(pairs: &ModelPairs, condition: &Condition) -> Option<u64> {
-    let version = |key: &[u8]| pairs.get(key).map_or(0, |(_, version)| *version);
+fn found_if_unmet(pairs: &ModelPairs, property: &Property, condition: &Condition) -> Option<u64> {
+    let version =
+        |key: &[u8]| pairs.get(key).map(|(_, version)| *version).or(property.version(key)).unwrap_or(0);
     match condition {
         Condition::At { key, version: wanted } => Some(version(key)).filter(|found| found != wanted),
         Condition::Present { key } => Some(version(key)).filter(|found| *found == 0),

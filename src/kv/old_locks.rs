@@ -1,42 +1,29 @@
-//! The map's part in the wait queues of locks: only contenders with the same number of permits may hold together.
+//! The locks of releases up to 0.9.0, as stored logs and maps still have them.
 //!
-//! A contender is stored in [`InternalSpace::Locks`]. Its name is the queue's prefix, which ends with a slash, and the 19
-//! digits of a push. Its value is its number of permits (2 bytes, big-endian), and then what it publishes.
+//! Their contenders have the [present](super::locks) keys and values, but no lease. Each has a TTL instead, and counts as a holder
+//! until that ends.
 //!
-//! A client takes a free permit of the queue `jobs/` with one transaction: a count of the keys that begin with `jobs/0000`,
-//! and a push with a TTL. A count cannot look at values, so the map knows this shape, and compares the numbers itself.
+//! A client took a free permit of the queue `jobs/` with one transaction: a count of the keys that begin with `jobs/0000`, and a push
+//! with a TTL. The map knew this shape, and compared the numbers of permits. These entries must keep their results:
 //!
-//! Stored logs have the shape in two older forms, which must keep their results:
-//!
-//! | written by | the count is of | the push goes to | the map counts |
-//! |---|---|---|---|
-//! | this release | internal keys | internal keys | internal keys |
-//! | release 0.9.0 | the user's keys | internal keys | both |
-//! | earlier releases | the user's keys | the user's keys | both |
+//! | the count is of | the push goes to | the map counts |
+//! |---|---|---|
+//! | internal keys | internal keys | internal keys |
+//! | the user's keys | internal keys | both |
+//! | the user's keys | the user's keys | both |
 
+use bytes::Bytes;
+
+use super::command::LogTime;
 use super::internal::{InternalSpace, is_internal};
 use super::layers::ReadResult;
+use super::locks::{Contender, FIRST_DIGITS};
 use super::query::scan::{Keys, Scan};
 use super::store::pairs::PairStore;
 use super::transaction::{Condition, Transaction, TransactionWriteStep};
 
-/// The digits with which the key of every contender goes on after its queue's prefix.
-const FIRST_DIGITS: &[u8] = b"0000";
-/// The length in bytes of the number of permits in a contender's value.
-const PERMITS_BYTES: usize = 2;
-
-/// Returns the value of a contender that publishes `published`.
-pub(crate) fn contender_value(permits: u32, published: &[u8]) -> Vec<u8> {
-    [&u16::try_from(permits).unwrap_or(u16::MAX).to_be_bytes()[..], published].concat()
-}
-
-/// Splits the value of a contender into its number of permits and what it publishes.
-pub(crate) fn split_contender_value(value: &[u8]) -> (u32, &[u8]) {
-    match value.split_first_chunk::<PERMITS_BYTES>() {
-        Some((permits, published)) => (u16::from_be_bytes(*permits).into(), published),
-        None => (0, value),
-    }
-}
+/// The most contenders that one entry ends.
+const ENDED_CONTENDERS_MAX: usize = 16_384;
 
 impl Condition {
     /// Returns a queue's prefix and a number of permits, if this condition asks whether one of those permits is free.
@@ -48,6 +35,16 @@ impl Condition {
 }
 
 impl PairStore {
+    /// Returns some of the old contenders whose TTLs end after `now`.
+    pub(super) fn old_contenders(&self, now: LogTime) -> ReadResult<Vec<Bytes>> {
+        let space = InternalSpace::Locks.key(b"");
+        if !self.expiries_from(&space, 1)?.iter().any(|(key, _)| key.starts_with(&space)) {
+            return Ok(Vec::new());
+        }
+        let ttls = self.expiries_from(&space, ENDED_CONTENDERS_MAX)?.into_iter();
+        Ok(ttls.filter(|(key, end)| key.starts_with(&space) && *end > now).map(|(key, _)| key).collect())
+    }
+
     /// Checks a transaction that joins a queue if a permit is free, and whose conditions are met. Returns the number of
     /// contenders if no permit is free after all: they are too many, or one may have another number of permits. Returns
     /// `None` for any other transaction.
@@ -74,7 +71,7 @@ impl PairStore {
 
         // A contender among the user's keys has not stored its number of permits.
         let may_differ = internal.more
-            || internal.pairs.iter().any(|pair| split_contender_value(&pair.value).0 != permits)
+            || internal.pairs.iter().any(|pair| u32::from(Contender::decode(&pair.value).permits) != permits)
             || (internal_queue.is_some() && among_users_keys > 0);
         let contenders = (among_users_keys + internal.pairs.len()) as u64;
         Ok((may_differ || contenders >= u64::from(permits)).then_some(contenders))
