@@ -139,7 +139,7 @@ class Job(BaseJob[V]):
         block(self._writer().done())
 
     def done_and_take(self) -> "Job[V] | None":
-        """As `done`, but the same write takes the next job. Returns `None` at once if none is due."""
+        """As `done`, but the same write takes the next job. Returns `None` if it gets none at once: go on with `take`."""
         return self._queue._next_job(Job, block(self._writer().done_and_take()))
 
     def retry(self, delay: Seconds | None = None, *, reason: object = "") -> None:

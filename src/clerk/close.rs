@@ -147,9 +147,16 @@ impl Clerk {
     /// sent continue.
     pub(crate) fn refuse_new_calls(&self) {
         if self.check_usable().is_ok() {
-            self.shared.workers.release_jobs();
+            drop(self.shared.workers.release_jobs());
         }
         self.shared.refuse_new_calls();
+    }
+
+    /// Gives back the jobs that this client holds, and ends its takes.
+    pub(crate) async fn release_jobs(&self) {
+        if self.check_usable().is_ok() {
+            self.shared.workers.release_jobs().await;
+        }
     }
 
     /// Returns whether a caller is waiting for a write that may have been executed.

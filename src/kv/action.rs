@@ -46,6 +46,8 @@ pub enum Action {
     End { job: u64, ending: Ending, unix_ms: u64 },
     /// Adds a job from an export, at most once. The result is the number of jobs that the transaction has added.
     Import(JobImport),
+    /// Ends a lease in order, so its jobs count no death. No worker has seen those that it took after the log index `begun_through`.
+    Resign { lease: u64, begun_through: u64 },
 }
 
 /// What a contender does if it cannot hold a lock at once.
@@ -81,9 +83,9 @@ pub enum Ending {
 /// A job of an export. The step's value is the job's reason, and then its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobImport {
-    /// Tells this export from others.
+    /// Tells the queue of this export from that of any other, unless both began with the same job.
     pub source: u64,
-    /// The job's number among the export's jobs of its queue, from 1. Each is added at most once.
+    /// A number that rises from job to job of the source. Each is added at most once.
     pub position: u64,
     /// Whether a queue that has had other jobs gets this one too.
     pub is_forced: bool,
@@ -197,7 +199,7 @@ impl Action {
     ) -> Result<(), LimitError> {
         // The longest derived key is that by which a lease lists its property.
         let (further_key_bytes, further_value_bytes) = match self {
-            Self::Renew(_) | Self::Release { .. } => (0, 0),
+            Self::Renew(_) | Self::Resign { .. } | Self::Release { .. } => (0, 0),
             Self::Claim(_) => (21, 0),
             Self::Acquire { .. } => (29, 2),
             Self::Push { .. } | Self::Take { .. } | Self::End { .. } | Self::Import(_) => (19, 0),
@@ -212,7 +214,13 @@ impl Action {
 
     /// Returns whether this action can make the map larger.
     pub(crate) fn stores_values(&self) -> bool {
-        !matches!(self, Self::Renew(_) | Self::Release { .. } | Self::End { ending: Ending::Done, .. })
+        !matches!(
+            self,
+            Self::Renew(_)
+                | Self::Resign { .. }
+                | Self::Release { .. }
+                | Self::End { ending: Ending::Done, .. }
+        )
     }
 }
 

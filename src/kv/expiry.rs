@@ -13,7 +13,7 @@
 use bytes::Bytes;
 
 use super::command::{LogTime, SessionId, SessionOwner};
-use super::internal::InternalSpace;
+
 use super::jobs::{QueueKeys, QueuePart};
 use super::layers::ReadResult;
 use super::leases::lease_with_key;
@@ -31,10 +31,8 @@ impl TransactionOverlay<'_> {
         if let Some((queue, QueuePart::Alarm)) = QueueKeys::parse(key) {
             return self.ring_alarm(queue, end, limit);
         }
-        if InternalSpace::Locks.name_in(key).is_some() {
-            self.remove_contender(key)?;
-        }
         self.remove_record(key.clone());
+        self.grant_after([key])?;
         Ok(1)
     }
 }

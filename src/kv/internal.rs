@@ -119,6 +119,16 @@ impl Keys {
         let head = start.get(..INTERNAL_HEAD_BYTES).filter(|head| self.is_within_prefix(head));
         let Some(head) = head else { return Some(Self::all()) };
 
+        // Escaped names of locks sort differently, but a prefix stays a prefix.
+        if let Self::Range { end, .. } = self
+            && InternalSpace::Locks.name_in(start).is_some()
+            && [Some(start), end.as_deref()].into_iter().flatten().any(|bound| bound.contains(&LOCK_ESCAPE))
+        {
+            let shared =
+                start.iter().zip(end.iter().flatten()).take_while(|(one, other)| one == other).count();
+            return Self::prefix(&start[..shared.max(head.len())]).range_for_rights();
+        }
+
         let name = |key: &[u8]| key.starts_with(head).then(|| Bytes::copy_from_slice(&key_for_rights(key)));
         let start = name(start).unwrap_or_default();
         Some(match self {
@@ -184,6 +194,8 @@ mod tests {
         check(Keys::prefix(lock("app/job/")), true);
         check(Keys::Range { start: lock("app/a"), end: Some(lock("app/b")) }, true);
         check(Keys::prefix(lock("ap")), false);
+        check(Keys::Range { start: lock("app/~0000/a"), end: Some(lock("app/~0000/b")) }, true);
+        check(Keys::Range { start: lock("app/"), end: Some(lock("~app/z")) }, false);
         check(Keys::prefix(INTERNAL_PREFIX), false);
         check(Keys::Range { start: lock("app/a"), end: Some(lock("b")) }, false);
         check(Keys::Range { start: lock("app/a"), end: Some(InternalSpace::TypedMaps.key(b"app/b")) }, false);

@@ -45,8 +45,12 @@ pub(super) struct LeaseRecord {
     /// The number of contenders and jobs.
     holds: u32,
     pub(super) jobs: u32,
-    /// When the lease took the [suspect](super::jobs) that it runs.
-    pub(super) suspect_taken_at: Option<LogTime>,
+    /// The number of [suspects](super::jobs) among the jobs.
+    pub(super) suspects: u32,
+    /// Since when the lease has had any.
+    pub(super) suspects_since: LogTime,
+    /// If the client has ended the lease in order: the last log index of a take whose job a worker may have seen.
+    pub(super) resigned_after: Option<u64>,
 }
 
 impl LeaseRecord {
@@ -54,8 +58,11 @@ impl LeaseRecord {
         let mut bytes = vec![RECORD_FORMAT, self.is_private.into()];
         bytes.put_slice(&self.owner.0);
         bytes.put_u64(self.since);
-        [self.claims, self.holds, self.jobs].into_iter().for_each(|count| bytes.put_u32(count));
-        bytes.put_u64(self.suspect_taken_at.map_or(u64::MAX, |at| at.0));
+        [self.claims, self.holds, self.jobs, self.suspects]
+            .into_iter()
+            .for_each(|count| bytes.put_u32(count));
+        bytes.put_u64(self.suspects_since.0);
+        bytes.put_u64(self.resigned_after.unwrap_or(u64::MAX));
         bytes.into()
     }
 
@@ -69,7 +76,9 @@ impl LeaseRecord {
             claims: rest.try_get_u32().ok()?,
             holds: rest.try_get_u32().ok()?,
             jobs: rest.try_get_u32().ok()?,
-            suspect_taken_at: Some(LogTime(rest.try_get_u64().ok()?)).filter(|at| at.0 != u64::MAX),
+            suspects: rest.try_get_u32().ok()?,
+            suspects_since: LogTime(rest.try_get_u64().ok()?),
+            resigned_after: Some(rest.try_get_u64().ok()?).filter(|index| *index != u64::MAX),
         })
     }
 }
@@ -124,7 +133,9 @@ impl TransactionOverlay<'_> {
                 claims: 0,
                 holds: 0,
                 jobs: 0,
-                suspect_taken_at: None,
+                suspects: 0,
+                suspects_since: LogTime(0),
+                resigned_after: None,
             }),
         }
     }
@@ -206,6 +217,18 @@ impl TransactionOverlay<'_> {
         Ok(Renewal { since: record.since, has_lost_claim })
     }
 
+    /// Carries out [`Action::Resign`](super::Action::Resign).
+    pub(super) fn resign(&mut self, id: u64, begun_through: u64) -> StepResult {
+        match self.lease(id)? {
+            Some(record) if self.is_alive(id, &record)? => {
+                self.set_expiry(lease_key(id), self.now);
+                let resigned_after = Some(begun_through.min(self.version));
+                self.store_record(lease_key(id), LeaseRecord { resigned_after, ..record }.encode())
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
     pub(super) fn claim(&mut self, terms: LeaseTerms, key: &Bytes, value: &Bytes) -> StepResult {
         if key.is_empty() || is_internal(key) {
             return Err(AbortReason::Outside.into());
@@ -221,15 +244,16 @@ impl TransactionOverlay<'_> {
             return Ok(0);
         }
         self.free(lease, key)?;
+        self.grant_after([key])?;
         Ok(if self.expiry(key)?.is_some() { self.version_of(key)? } else { 0 })
     }
 
-    /// Frees one property of `lease`.
+    /// Frees one property of `lease`. [`Self::grant_after`] must follow.
     fn free(&mut self, lease: u64, key: &Bytes) -> StepResult {
         if InternalSpace::Jobs.name_in(key).is_some() {
-            self.count_death(lease, key)?;
+            self.take_back(lease, key)?;
         } else if InternalSpace::Locks.name_in(key).is_some() {
-            self.remove_contender(key)?;
+            self.remove_record(key.clone());
         } else if !is_internal(key) && self.is_claim_intact(lease, key)? {
             self.remove(key.clone());
         }
@@ -251,6 +275,8 @@ impl TransactionOverlay<'_> {
                 freed => freed?,
             }
         }
+
+        self.grant_after(&keys)?;
 
         if keys.len() < limit {
             self.remove_record(lease_key(lease));
@@ -324,6 +350,22 @@ impl TransactionOverlay<'_> {
 }
 
 impl PairStore {
+    /// Returns the number of claimed keys whose TTLs have ended by `through`.
+    pub(super) fn count_overdue_claims(&self, through: LogTime) -> ReadResult<usize> {
+        let (pairs, claims) = (Self { hidden: None, ..self.clone() }, InternalSpace::Leases.key(&[CLAIM]));
+        let mut listed = Vec::new();
+        pairs.for_each_key(&Keys::Prefix(claims.clone()), None, |listing, version| {
+            listed.extend(listing.get(claims.len() + size_of::<u64>()..).map(|key| (key.to_vec(), version)));
+            true
+        })?;
+        listed.into_iter().try_fold(0, |count, (key, version)| {
+            Ok(count
+                + usize::from(
+                    pairs.expiry(&key)?.is_some_and(|end| end <= through) && pairs.version(&key)? == version,
+                ))
+        })
+    }
+
     /// Returns whether an outage would postpone the TTL of `key`. This reads every lease's record.
     pub(super) fn is_leased(&self, key: &[u8]) -> ReadResult<bool> {
         let pairs = Self { hidden: None, ..self.clone() };

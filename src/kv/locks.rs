@@ -140,15 +140,17 @@ impl TransactionOverlay<'_> {
         Ok(if is_free { Acquired::Holds } else { Acquired::Waits })
     }
 
-    /// Removes the contender with `key`, and grants the permits that are free then.
-    pub(super) fn remove_contender(&mut self, key: &Bytes) -> StepResult {
-        self.remove_record(key.clone());
-        self.grant_after(key)
+    /// Grants the free permits of each lock that has lost a contender. `removed` is sorted, and may have other keys too.
+    pub(super) fn grant_after<'k>(&mut self, removed: impl IntoIterator<Item = &'k Bytes>) -> StepResult {
+        let contenders = removed.into_iter().filter(|key| InternalSpace::Locks.name_in(key).is_some());
+        let mut locks = Vec::from_iter(
+            contenders.map(|key| key.slice(..key.len().saturating_sub(PUSHED_KEY_SUFFIX_DIGITS))),
+        );
+        locks.dedup();
+        locks.into_iter().try_for_each(|prefix| self.grant(LockKeys { prefix }))
     }
 
-    /// Grants the free permits of the lock that has had the contender with `key`.
-    pub(super) fn grant_after(&mut self, key: &Bytes) -> StepResult {
-        let lock = LockKeys { prefix: key.slice(..key.len().saturating_sub(PUSHED_KEY_SUFFIX_DIGITS)) };
+    fn grant(&mut self, lock: LockKeys) -> StepResult {
         let mut first = self.contenders(&lock, 1)?;
         let Some(&(_, permits, _)) = first.first() else { return Ok(()) };
         if permits > 1 {

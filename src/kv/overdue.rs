@@ -88,13 +88,10 @@ impl StateMachine {
     /// A table cannot be read.
     pub(crate) fn visible_len(&self) -> ReadResult<usize> {
         let Some(hidden) = self.pairs.hidden else { return Ok(self.len()) };
-        let mut len = Ok(self.len());
-        self.pairs.for_each_expired(hidden.through, |key, end| {
-            if let (Ok(before), false) = (&len, is_internal(key)) {
-                len = self.pairs.hides(hidden, key, end).map(|hides| before.saturating_sub(hides.into()));
-            }
-        })?;
-        len
+        let mut overdue = 0;
+        self.pairs.for_each_expired(hidden.through, |key, _| overdue += usize::from(!is_internal(key)))?;
+        let spared = if hidden.spares_leases { self.pairs.count_overdue_claims(hidden.through)? } else { 0 };
+        Ok((self.len() + spared).saturating_sub(overdue))
     }
 
     /// Returns whether some key may have a TTL that ends at or before `through`. This is cheap, and reads no table.

@@ -306,6 +306,7 @@ impl<'a> TransactionOverlay<'a> {
     ) -> StepResult<i64> {
         Ok(match action {
             Action::Renew(lease) => self.renew(lease)?.into(),
+            Action::Resign { lease, begun_through } => self.resign(lease, begun_through).map(|()| 0)?,
             Action::Claim(lease) => self.claim(lease, key, value).map(|()| 0)?,
             Action::Acquire { lease, permits, if_taken } => {
                 self.acquire(lease, &LockKeys { prefix: key.clone() }, (permits, if_taken), value)?.into()

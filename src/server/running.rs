@@ -149,6 +149,7 @@ impl RunningNode {
         let peers = match &self.network {
             Some(network) => lock(&network.peers).take(),
             None => {
+                self.clerk.release_jobs().await;
                 // Sessions do not age while the map is closed, so the sessions of a short-lived program would pile up.
                 let _expires_otherwise = self.clerk.close_session().await;
                 self.compact_if_wasteful().await;

@@ -189,16 +189,40 @@ fn a_worker_ends_a_job_and_takes_the_next_with_one_write() {
 fn a_close_releases_its_jobs_without_an_attempt_unless_they_may_run_only_once() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open(dir.path()).unwrap();
-    let _jobs = [2, 1].map(|attempts| {
-        map.queue("jobs").push(attempts.to_string()).unwrap();
-        map.queue("jobs").with_attempts(attempts).take().unwrap()
-    });
+    let (many, once) = (map.queue("many"), map.queue("once").with_attempts(1));
+    let pushes = (0..1_500).try_fold(Transaction::new(), |all, _| all.push_job(&many, ""));
+    map.apply(pushes.unwrap().push_job(&once, "").unwrap()).unwrap();
+    let _jobs = Vec::from_iter([&once].into_iter().chain([&many; 1_500]).map(|queue| queue.take().unwrap()));
     map.close().unwrap();
 
-    let queue = Map::open(dir.path()).unwrap().queue("jobs");
-    let job = queue.take_timeout(Duration::ZERO).unwrap().unwrap();
-    assert_eq!((&job.value()[..], job.attempts()), (&b"2"[..], 1));
-    assert_eq!(queue.failed(9).unwrap()[0].reason(), "its worker has stopped");
+    let map = Map::open(dir.path()).unwrap();
+    let jobs = Vec::from_iter((0..1_500).map(|_| map.queue("many").take().unwrap()));
+    assert!(jobs.iter().all(|job| job.attempts() == 1));
+    assert!(map.queue("once").with_attempts(1).take_timeout(Duration::ZERO).unwrap().is_none());
+    assert_eq!(map.queue("once").failed(9).unwrap()[0].reason(), "its worker has stopped");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_close_during_a_take_costs_its_job_no_attempt() {
+    let dir = tempfile::tempdir().unwrap();
+    for yields in 0..20 {
+        let map = Node::open(dir.path()).await.unwrap();
+        let queue = map.queue(format!("jobs{yields}")).with_attempts(1);
+        queue.push("job").await.unwrap();
+        let mut take = Box::pin(queue.take());
+        tokio::select! {
+            biased;
+            () = async { for _ in 0..yields { tokio::task::yield_now().await } } => {}
+            _seen = &mut take => continue,
+        }
+        map.shutdown().await.unwrap();
+        drop(take);
+
+        let map = Node::open(dir.path()).await.unwrap();
+        let job = map.queue(format!("jobs{yields}")).take_timeout(Duration::ZERO).await.unwrap().unwrap();
+        assert_eq!(job.attempts(), 1);
+        map.shutdown().await.unwrap();
+    }
 }
 
 #[test]
@@ -268,6 +292,13 @@ fn an_import_adds_each_job_once_and_only_on_request_to_a_queue_that_has_had_othe
     assert_eq!(finish_all(&old), 0);
     import(&old, &["--jobs", "add"]).expect_code(0);
     assert_eq!(finish_all(&old), 300);
+
+    // The export of another map may look the same but for a job's value.
+    let text = std::fs::read_to_string(&export).unwrap();
+    std::fs::write(&export, text.replace(r#""job""#, r#""new""#)).unwrap();
+    import(&new, &[]).expect_code(4);
+    import(&new, &["--jobs", "add"]).expect_code(0);
+    assert_eq!(finish_all(&new), 300);
 }
 
 #[test]

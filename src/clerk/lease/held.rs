@@ -43,14 +43,14 @@ pub(in crate::clerk) struct Held {
 }
 
 /// Leaves a release to the renewals, unless it has succeeded.
-struct UnfinishedRelease(Option<(Arc<Tenure>, Arc<Property>, Ending)>);
+struct UnfinishedRelease(Option<(Arc<Tenure>, Arc<Property>, Ending, Bytes)>);
 
 impl Drop for UnfinishedRelease {
     fn drop(&mut self) {
-        if let Some((tenure, property, ending)) =
+        if let Some((tenure, property, ending, reason)) =
             self.0.take().filter(|(tenure, ..)| !tenure.clerk.is_forked())
         {
-            tenure.lock().unreleased.push((property, ending));
+            tenure.lock().unreleased.push((property, ending, reason));
         }
     }
 }
@@ -196,37 +196,27 @@ impl Held {
     pub(super) fn start_release(
         &self,
         ending: Ending,
-        mut reason: Bytes,
+        reason: Bytes,
     ) -> impl Future<Output = Result<()>> + use<> {
         let (keeper, tenure, property) = (self.keeper.clone(), self.tenure.clone(), self.property.clone());
         property.mark_lost();
-        let mut unfinished = UnfinishedRelease(Some((tenure.clone(), property.clone(), ending)));
+        let mut unfinished =
+            UnfinishedRelease(Some((tenure.clone(), property.clone(), ending, reason.clone())));
         // If the lease is waiting for its writes already, this one runs without the lock.
         let in_flight = keeper.in_flight.clone().try_read_owned();
 
         tokio::task::unconstrained(async move {
-            let told = reason.clone();
-            let clerk = tenure.clerk.resolving(keeper.ttl);
-            let transacted = loop {
-                match clerk.commit(tenure.release_of(&property, ending, reason.clone())).await {
-                    // A job must end even if the map has no room for the reason.
-                    Err(Error::QuotaExceeded { .. } | Error::TooLarge(_)) if !reason.is_empty() => {
-                        reason.clear()
-                    }
+            let transacted =
+                match tenure.release(&tenure.clerk.resolving(keeper.ttl), &property, ending, reason).await {
                     Err(Error::ClusterChanged) if property.job.is_some() => return Err(Error::JobLost),
-                    result => break result?,
-                }
-            };
+                    result => result?,
+                };
             unfinished.0.take();
             drop(in_flight);
             keeper.changes.send_replace(());
 
             match (transacted, &property.job) {
                 (Transacted::Unmet { .. }, _) => return Err(Error::JobLost),
-                (Transacted::Done { number: 1.., .. }, Some((queue, _))) => {
-                    let (queue, reason) = (queue.name().escape_ascii(), String::from_utf8_lossy(&told));
-                    tracing::warn!(%queue, ?reason, "a job has failed for good, and was set aside");
-                }
                 // A key that may have expired may be a later holder's.
                 (Transacted::Done { number: current @ 1.., .. }, None)
                     if tenure.valid_until(&property) > clock::time_since_boot() =>

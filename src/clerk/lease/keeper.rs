@@ -6,7 +6,7 @@
 //! `LeaseKeeper::clerk` follows the client into a restored cluster. All property is lost there, but the lease stays usable: it begins
 //! a new [`Tenure`], whose handle is *bound* to that cluster.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Waker};
 use std::time::Duration;
@@ -36,8 +36,6 @@ const LEASE_TTL_MIN: Duration = Duration::from_secs(1);
 const LEASE_TTL_MAX: Duration = Duration::from_secs(86_400);
 /// The most locks, claims and jobs of one lease.
 const PROPERTY_PER_LEASE_MAX: usize = 10_000;
-/// The pause before a step is repeated, while the map frees the property of the expired lease.
-const LEASE_ENDING_PAUSE: Duration = Duration::from_millis(20);
 
 /// Holds locks and [claimed keys](Self::claim), and renews them until the lease and the locks are dropped. One lease
 /// per process is enough.
@@ -77,6 +75,8 @@ pub(in crate::clerk) struct LeaseKeeper {
     /// The number of calls of [`Lease::release_all`] so far. A call that waits for a lock gives up when this number
     /// changes.
     releases: AtomicU64,
+    /// Whether [`Self::resign`] was called, after which the lease gets nothing.
+    has_resigned: AtomicBool,
     /// Wakes [`watch_held_keys`].
     pub(super) has_new_lock: Arc<Notify>,
     /// Tells whenever the lease has got or given up some property.
@@ -126,6 +126,7 @@ impl Clerk {
             ttl,
             in_flight: Arc::default(),
             releases: AtomicU64::new(0),
+            has_resigned: AtomicBool::new(false),
             has_new_lock: Arc::default(),
             changes: ForkGuarded::new(watch::Sender::new(())),
             renewal: ForkGuarded::new(OnceLock::new()),
@@ -224,7 +225,7 @@ impl LeaseKeeper {
     pub(super) fn tenure(&self) -> Arc<Tenure> {
         let mut tenure = self.tenure.lock().unwrap_or_else(PoisonError::into_inner);
         if tenure.is_in_old_cluster() && self.clerk.bound_cluster.is_none() {
-            tenure.abandon();
+            drop(tenure.abandon());
         }
         if tenure.lock().is_abandoned {
             *tenure = Arc::new(Tenure::new(&self.clerk, self.ttl));
@@ -239,9 +240,23 @@ impl LeaseKeeper {
         kept.into_iter().map(|property| Held::new(self.clone(), tenure.clone(), property)).collect()
     }
 
-    /// Sends the release of all jobs of this lease, which costs them no attempt.
-    pub(in crate::clerk) fn release_jobs(self: &Arc<Self>) {
-        self.all_property().into_iter().for_each(|mut held| held.parting.0 = Ending::Release);
+    /// Sends the one write that gives back all jobs of this lease, even those of the takes in flight. The receiver ends with that write.
+    pub(in crate::clerk) fn resign(&self) -> oneshot::Receiver<()> {
+        self.has_resigned.store(true, Ordering::SeqCst);
+        let (tenure, (ended, has_ended)) = (self.tenure(), oneshot::channel());
+        let state = tenure.lock();
+        let may_own_jobs =
+            !state.kept.is_empty() || !state.unreleased.is_empty() || self.in_flight.try_write().is_err();
+        drop(state);
+
+        let resignation = tenure.abandon();
+        if may_own_jobs {
+            start_here(
+                &self.clerk.shared.runtime,
+                boxed(async move { drop((tenure.clerk.commit(resignation).await, ended)) }),
+            );
+        }
+        has_ended
     }
 
     /// Commits the transaction of `build`, whose last step may give this lease some property. `gain` tells what that is, from the
@@ -249,7 +264,7 @@ impl LeaseKeeper {
     pub(in crate::clerk) async fn acquire(
         self: &Arc<Self>,
         build: impl Fn(LeaseTerms) -> Transaction + Send + Sync + 'static,
-        gain: impl FnOnce(u64, i64) -> Gain + Send + 'static,
+        gain: impl Fn(u64, i64) -> Gain + Send + 'static,
     ) -> Result<Acquisition> {
         self.clerk.check_usable()?;
         let in_flight = self.in_flight.clone().read_owned().await;
@@ -276,11 +291,14 @@ impl LeaseKeeper {
     async fn commit_and_keep(
         self: &Arc<Self>,
         build: impl Fn(LeaseTerms) -> Transaction,
-        gain: impl FnOnce(u64, i64) -> Gain,
+        gain: impl Fn(u64, i64) -> Gain,
         mut on_long_doubt: impl FnMut(),
     ) -> Result<Acquisition> {
         loop {
             let tenure = self.tenure();
+            if self.has_resigned.load(Ordering::SeqCst) {
+                return Err(Error::Stopped);
+            }
             if tenure.lock().kept.len() >= PROPERTY_PER_LEASE_MAX {
                 return Err(Error::TooLarge(format!(
                     "a lease keeps {PROPERTY_PER_LEASE_MAX} locks or jobs at most: make another lease, or finish some jobs"
@@ -299,23 +317,26 @@ impl LeaseKeeper {
 
             match outcome {
                 Ok(Transacted::Done { version, number }) => {
-                    let held = gain(version, number).map(|(key, job)| {
-                        let property = Arc::new(Property::new(key, job, version, until));
-                        tenure.keep(&property);
-                        self.changes.send_replace(());
-                        Held::new(self.clone(), tenure, property)
-                    });
-                    return Ok(Acquisition::Done(number, held));
+                    let Some((key, job)) = gain(version, number) else {
+                        return Ok(Acquisition::Done(number, None));
+                    };
+                    let held =
+                        Held::new(self.clone(), tenure, Arc::new(Property::new(key, job, version, until)));
+                    if !held.tenure.keep(&held.property) {
+                        let release = held.start_release(Ending::Undo, Bytes::new());
+                        self.clerk.shared.runtime.spawn(boxed(async move { drop(release.await) }));
+                    }
+                    self.changes.send_replace(());
+                    return Ok(Acquisition::Done(number, Some(held)));
                 }
                 Ok(Transacted::Unmet { .. }) => return Ok(Acquisition::Unmet),
-                Err(Error::Undone(Aborted { why: AbortReason::LeaseEnding, .. })) => {
-                    tokio::time::sleep(LEASE_ENDING_PAUSE).await
-                }
+                // All that the lease had is lost. Repeat the step under a new id.
+                Err(Error::Undone(Aborted { why: AbortReason::LeaseEnding, .. })) => drop(tenure.abandon()),
                 // The attempt had no effect. Repeat it in the new cluster.
                 Err(error) if self.clerk.survives_cluster_change(&error) => {}
                 Err(error) => {
                     if error.is_in_doubt() {
-                        tenure.abandon();
+                        drop(tenure.abandon());
                     }
                     return Err(error);
                 }
@@ -340,7 +361,7 @@ impl LeaseKeeper {
             let claim = Transaction::new().perform(Action::Claim(lease), stored.clone(), value.clone());
             condition.iter().cloned().fold(claim, Transaction::when)
         };
-        match self.acquire(claim, |_, _| Some((claimed, None))).await? {
+        match self.acquire(claim, move |_, _| Some((claimed.clone(), None))).await? {
             Acquisition::Done(_, held) => Ok(held),
             Acquisition::Unmet => Ok(None),
             Acquisition::InDoubt => Err(self.no_answer()),

@@ -332,7 +332,7 @@ impl Lock {
     /// [`lost`](Self::lost), this is no safety guarantee.
     ///
     /// A lease watches the keys of up to 64 locks, each from a tenth of a second after it was acquired. The removal of
-    /// a further lock's key is noticed at the next renewal, unless `lost` has been called.
+    /// a further claim's key is noticed at the next renewal, unless `lost` has been called.
     pub fn is_held(&self) -> bool {
         self.held.is_valid()
     }

@@ -1,6 +1,6 @@
 //! Notices that another client has removed or changed the key of a held lock.
 //!
-//! `Lock::is_held` sends no request, and a renewal finds a loss only a quarter of the TTL later. So a lease watches
+//! `Lock::is_held` sends no request, and a renewal finds a lost claim or lease only a quarter of the TTL later. So a lease watches
 //! the keys of its locks. Two rules keep that cheap:
 //!
 //! - A watch begins only after [`WATCH_DELAY`]. Most locks are released sooner, and then cost no request.

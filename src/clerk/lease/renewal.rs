@@ -4,7 +4,7 @@
 //! has its connections on the program's runtime, though, and the program may block that. If a renewal outlasts its own deadline, the task
 //! therefore goes on through a *stand-in*: a second client of the same cluster, on its own thread.
 
-use std::sync::{Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -101,7 +101,7 @@ pub(super) async fn renew_periodically(keeper: Weak<LeaseKeeper>, ttl: Duration)
         let Some(keeper) = keeper.upgrade() else { return };
         let tenure = keeper.tenure();
         if keeper.clerk.is_cut_off_for_good() {
-            return tenure.abandon();
+            return drop(tenure.abandon());
         }
 
         stand_in.take_if(|(changes, _)| *changes != tenure.clerk.cluster_changes());
@@ -113,9 +113,9 @@ pub(super) async fn renew_periodically(keeper: Weak<LeaseKeeper>, ttl: Duration)
 
         pause = match renewed {
             Ok(Ok(())) => interval,
-            Ok(Err(error)) if stand_in.take().is_none() && keeper.clerk.must_give_up_after(&error) => {
+            Ok(Err(error)) if keeper.clerk.must_give_up_after(&error) && stand_in.take().is_none() => {
                 tracing::warn!(%error, "a lease cannot be renewed: its locks and jobs are lost");
-                tenure.abandon();
+                drop(tenure.abandon());
                 interval
             }
             Ok(Err(error)) => {
@@ -133,7 +133,7 @@ pub(super) async fn renew_periodically(keeper: Weak<LeaseKeeper>, ttl: Duration)
 
 impl Tenure {
     /// Renews the lease through `clerk`, and then repeats the releases that have failed.
-    async fn renew(&self, clerk: &Clerk, ttl: Duration) -> Result<()> {
+    async fn renew(self: &Arc<Self>, clerk: &Clerk, ttl: Duration) -> Result<()> {
         if !self.lock().kept.is_empty() {
             let sent = clock::time_since_boot();
             let renewal =
@@ -150,13 +150,15 @@ impl Tenure {
 
         let unreleased = self.lock().unreleased.clone();
         let mut releases = JoinSet::new();
-        for (property, ending) in unreleased {
-            let (clerk, release) = (clerk.clone(), self.release_of(&property, ending, Bytes::new()));
-            releases.spawn(async move { clerk.commit(release).await.map(|_| property.token) });
+        for (property, ending, reason) in unreleased {
+            let (tenure, clerk) = (self.clone(), clerk.clone());
+            releases.spawn(async move {
+                tenure.release(&clerk, &property, ending, reason).await.map(|_| property.token)
+            });
         }
         while let Some(Ok(released)) = releases.join_next().await {
             let token = released?;
-            self.lock().unreleased.retain(|(property, _)| property.token != token);
+            self.lock().unreleased.retain(|(property, ..)| property.token != token);
         }
         Ok(())
     }
@@ -173,7 +175,7 @@ impl Tenure {
                 && state.kept.remove(&claim.token).is_some()
             {
                 claim.mark_lost();
-                state.unreleased.push((claim, Ending::Undo));
+                state.unreleased.push((claim, Ending::Undo, Bytes::new()));
             }
         }
         Ok(())

@@ -4,7 +4,7 @@
 //! 60 s is requested at time 0. It is valid until 54 s, because a tenth of the TTL is a margin for clock drift. A renewal that is sent
 //! at 15 s and succeeds extends that to 69 s, for all property at once.
 //!
-//! **The map renews whatever the lease owns, so the client must never forget a property.** A release that fails is repeated before each
+//! **The map renews whatever the lease owns, so the client must never forget a property.** A release that fails is repeated after each
 //! renewal. If the client cannot know what the lease owns, it *abandons* the tenure, which then expires.
 
 use std::collections::BTreeMap;
@@ -16,8 +16,11 @@ use bytes::Bytes;
 use raftmap_process::fork::ForkGuarded;
 use tokio::sync::watch;
 
+use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, clock, random_u64};
-use crate::kv::{Action, Condition, Ending, LeaseTerms, QueueKeys, Transaction, is_internal};
+use crate::kv::{
+    Action, Condition, Ending, LeaseTerms, QueueKeys, Transacted, Transaction, is_internal, lease_key,
+};
 
 /// Returns the time until which a lease is sure to live, after an acknowledged renewal that was first sent at `sent`.
 ///
@@ -41,8 +44,10 @@ pub(in crate::clerk) struct Tenure {
 pub(super) struct TenureState {
     /// The property that has an owner in this process, by its token.
     pub(super) kept: BTreeMap<u64, Arc<Property>>,
-    /// The property whose release has failed, with how a job among it ends.
-    pub(super) unreleased: Vec<(Arc<Property>, Ending)>,
+    /// The property whose release has failed, with how a job among it ends, and why.
+    pub(super) unreleased: Vec<(Arc<Property>, Ending, Bytes)>,
+    /// The highest token of a job that a worker has got.
+    begun_through: u64,
     /// Property with a lower token is lost.
     since: u64,
     pub(super) is_abandoned: bool,
@@ -117,14 +122,21 @@ impl Tenure {
         self.clerk.cluster_changes() != self.clerk.shared.cluster_changes()
     }
 
-    /// Adds a property that the map has just given to the lease. A renewal may have found out sooner that it is lost.
-    pub(super) fn keep(&self, property: &Arc<Property>) {
+    /// Adds a property that the map has just given to the lease. Returns false if it is lost already, or this tenure is abandoned.
+    pub(super) fn keep(&self, property: &Arc<Property>) -> bool {
         let mut state = self.lock();
-        if property.token < state.since || state.is_abandoned {
-            property.mark_lost();
-        } else {
+        let is_kept = property.token >= state.since && !state.is_abandoned;
+        if is_kept {
             state.kept.insert(property.token, property.clone());
         }
+        is_kept
+    }
+
+    /// Records that a worker gets the job with `token`. Returns false if it must not, because this tenure is abandoned.
+    pub(in crate::clerk) fn begin(&self, token: u64) -> bool {
+        let mut state = self.lock();
+        state.begun_through = state.begun_through.max(token);
+        !state.is_abandoned
     }
 
     /// Returns the time before which `property` does not expire, or zero if this lease has released it.
@@ -147,11 +159,39 @@ impl Tenure {
         self.renewed_until_ms.fetch_max(until.as_millis() as u64, Ordering::AcqRel);
     }
 
-    /// Stops the renewals for good, and marks all property as lost.
-    pub(super) fn abandon(&self) {
+    /// Stops the renewals for good, and marks all property as lost. Returns the transaction that would end the lease at once.
+    pub(super) fn abandon(&self) -> Transaction {
         let mut state = self.lock();
         state.kept.values().for_each(|property| property.mark_lost());
-        *state = TenureState { is_abandoned: true, ..TenureState::default() };
+        *state =
+            TenureState { is_abandoned: true, begun_through: state.begun_through, ..TenureState::default() };
+        let resign = Action::Resign { lease: self.terms.id, begun_through: state.begun_through };
+        Transaction::new().perform(resign, lease_key(self.terms.id), Bytes::new())
+    }
+
+    /// Commits the [release](Self::release_of) of `property` through `clerk`, and logs a job that is set aside by it.
+    pub(super) async fn release(
+        &self,
+        clerk: &Clerk,
+        property: &Property,
+        ending: Ending,
+        reason: Bytes,
+    ) -> Result<Transacted> {
+        let mut kept_reason = reason.clone();
+        let transacted = loop {
+            match clerk.commit(self.release_of(property, ending, kept_reason.clone())).await {
+                // A job must end even if the map has no room for the reason.
+                Err(Error::QuotaExceeded { .. } | Error::TooLarge(_)) if !kept_reason.is_empty() => {
+                    kept_reason.clear()
+                }
+                result => break result?,
+            }
+        };
+        if let (Transacted::Done { number: 1.., .. }, Some((queue, _))) = (transacted, &property.job) {
+            let (queue, reason) = (queue.name().escape_ascii(), String::from_utf8_lossy(&reason));
+            tracing::warn!(%queue, ?reason, "a job has failed for good, and was set aside");
+        }
+        Ok(transacted)
     }
 
     /// Returns the transaction that gives up `property`, which changes nothing if that is gone. `ending` and `reason` are for a job.

@@ -17,14 +17,16 @@ pub(super) struct Hold {
 }
 
 impl Hold {
-    /// Reads the job of a take. Returns `None` if that is lost already.
+    /// Reads the job of a take, for a worker. Returns `None` if that is lost already.
     pub(super) async fn read(held: Held) -> Result<Option<Self>> {
         let Some((queue, id)) = &held.property.job else { return Ok(None) };
         let clerk = held.tenure.clerk.with_reads(Reads::Own);
         let (_, found) = clerk.get_many([&held.property.key, &queue.value(*id)]).await?;
 
         let Ok([Some(record), Some(value)]) = <[_; 2]>::try_from(found) else { return Ok(None) };
-        let is_held = record.version == held.property.token && held.is_valid();
+        let is_held = record.version == held.property.token
+            && held.is_valid()
+            && held.tenure.begin(held.property.token);
         let record = JobRecord::decode(&record.value).filter(|_| is_held);
         Ok(record.map(|record| Self { held, value: value.value, attempts: record.attempts }))
     }

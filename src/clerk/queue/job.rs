@@ -116,7 +116,8 @@ impl<F: Format> Job<F> {
         self.taken.done_with(transaction)
     }
 
-    /// Removes the job, and takes the next one that is due with the same write. Returns `None` at once if there is none.
+    /// Removes the job, and takes the next one with the same write. Returns `None` if it gets none at once, which does not show that the
+    /// queue is empty: go on with [`take`](super::Queue::take).
     ///
     /// A busy worker thus waits for one sync a job:
     ///
@@ -176,7 +177,8 @@ impl<F: Format> Job<F> {
     /// # Errors
     /// As [`retry`](Self::retry).
     pub fn release(self) -> impl Future<Output = Result<()>> + Send + use<F> {
-        self.end(Ending::Release, "")
+        let is_unseen = !self.taken.fails_if_dropped && self.taken.hold.held.parting.0 == Ending::Undo;
+        self.end(if is_unseen { Ending::Undo } else { Ending::Release }, "")
     }
 
     /// Sets the job aside without further attempts. It keeps the first kilobyte of `reason`, unless the map is full.

@@ -65,12 +65,17 @@ impl Workers {
         Ok(new)
     }
 
-    /// Sends the release of all jobs that this client holds.
-    pub(in crate::clerk) fn release_jobs(&self) {
+    /// Sends the release of all jobs that this client holds. It need not be awaited.
+    pub(in crate::clerk) fn release_jobs(&self) -> impl Future<Output = ()> + use<> {
         let crews = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let leases = Vec::from_iter(crews.values().filter_map(|crew| crew.lease.upgrade()));
         drop(crews);
-        leases.iter().for_each(LeaseKeeper::release_jobs);
+        let releases = Vec::from_iter(leases.iter().map(|lease| lease.resign()));
+        async {
+            for release in releases {
+                let _has_ended = release.await;
+            }
+        }
     }
 }
 
@@ -139,7 +144,7 @@ impl Takers {
             )
         };
         let gain = move |_, number| match Took::from(number) {
-            Took::Job(id) => Some((keys.record(id), Some((keys, id)))),
+            Took::Job(id) => Some((keys.record(id), Some((keys.clone(), id)))),
             Took::SetAside => {
                 let queue = keys.name().escape_ascii();
                 tracing::warn!(%queue, "a job was set aside, because its workers have died or it has no attempt left");

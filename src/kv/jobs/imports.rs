@@ -5,10 +5,11 @@
 //!
 //! | name | value |
 //! |---|---|
-//! | 2 bytes of the hash of a queue's name | the export that has first used such a queue, or nothing if a push has |
-//! | an export, and 8 bytes of that hash | the position of the last job that the queue has got from it |
+//! | `n`, the hash of a queue's name | the source that has first used the queue, or nothing if a push has |
+//! | `p`, that hash, a source | the position of the last job that the queue has got from it |
 //!
-//! The short hash bounds the space, however many queues come and go. A queue that shares its hash with a used one counts as used.
+//! Queues may come and go without end, so only a few names are kept for each two first bytes of a hash. Any further one counts as
+//! used. That begins to happen at some 50,000 names.
 
 use bytes::Bytes;
 
@@ -19,15 +20,28 @@ use crate::kv::internal::InternalSpace;
 use crate::kv::overlay::{StepResult, TransactionOverlay};
 use crate::kv::transaction::AbortReason;
 
+/// The most names that are kept of those whose hashes begin alike.
+const NAMES_PER_BUCKET_MAX: usize = 4;
+
+fn key_of(kind: u8, queue: &QueueKeys, rest: &[u8]) -> Bytes {
+    InternalSpace::UsedQueues.key(&[&[kind], &blake3::hash(queue.name()).as_bytes()[..8], rest].concat())
+}
+
 impl TransactionOverlay<'_> {
-    /// Notes that a queue has had a job, from the export `source` or from a push. Returns whether that was the first use.
+    /// Notes that a queue has had a job, from an export's `source` or from a push. Returns whether that is its first user.
     pub(super) fn mark_as_used(&mut self, queue: &QueueKeys, source: Option<u64>) -> StepResult<bool> {
-        let key = InternalSpace::UsedQueues.key(&crc32fast::hash(queue.name()).to_be_bytes()[2..]);
-        let user = Vec::from_iter(source.into_iter().flat_map(u64::to_be_bytes));
-        match self.value(&key)? {
-            Some(first) => Ok(*first == *user),
-            None => self.store_record(key, user.into()).map(|()| true),
+        let (key, user) =
+            (key_of(b'n', queue, b""), Vec::from_iter(source.into_iter().flat_map(u64::to_be_bytes)));
+        if let Some(first) = self.value(&key)? {
+            return Ok(*first == *user);
         }
+
+        let bucket = key.slice(..key.len() - 6);
+        let has_room = self.first_keys(&bucket, &bucket, NAMES_PER_BUCKET_MAX)?.len() < NAMES_PER_BUCKET_MAX;
+        if has_room {
+            self.store_record(key, user.into())?;
+        }
+        Ok(has_room)
     }
 
     /// Carries out [`Action::Import`](crate::kv::Action::Import) as the transaction's `step`. Returns false if the queue has got the job before.
@@ -42,9 +56,7 @@ impl TransactionOverlay<'_> {
         let (reason, value) = content.split_at_checked(reason_bytes.into()).ok_or(AbortReason::Outside)?;
         let mut queue = self.queue_of_step(head)?;
 
-        let hash = blake3::hash(queue.keys.name());
-        let progress =
-            InternalSpace::UsedQueues.key(&[&source.to_be_bytes(), &hash.as_bytes()[..8]].concat());
+        let progress = key_of(b'p', &queue.keys, &source.to_be_bytes());
         if self.value(&progress)?.is_some_and(|last| *last >= position.to_be_bytes()[..]) {
             return Ok(false);
         }

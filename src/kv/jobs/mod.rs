@@ -9,7 +9,8 @@
 //! ```
 //!
 //! A job that has seen two workers die is a *suspect*, because it may be what kills them. It may also just have run beside the
-//! killer. So a lease never runs two suspects, and tries to run one alone. Only the killer then goes on counting deaths.
+//! killer. So a lease runs a suspect alone at first, and only the killer goes on counting deaths. Other jobs join it after a while,
+//! or long suspects would stall their worker. But a job whose next death would be its last never joins another suspect.
 //!
 //! | module | job |
 //! |---|---|
@@ -156,7 +157,7 @@ impl TransactionOverlay<'_> {
         }
         self.disown(job.holder, &queue.keys.record(id), |lease| {
             lease.jobs = lease.jobs.saturating_sub(1);
-            lease.suspect_taken_at.take_if(|_| job.is_suspect());
+            lease.suspects = lease.suspects.saturating_sub(job.is_suspect().into());
         })
     }
 

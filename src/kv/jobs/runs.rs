@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::{JobRecord, JobState, Lane, LastEnding, OpenQueue, QueueKeys, QueuePart, job_in_place};
 use crate::kv::action::{Ending, LeaseTerms, Took};
+
 use crate::kv::command::LogTime;
 use crate::kv::layers::ReadResult;
 use crate::kv::leases::LeaseRecord;
@@ -26,21 +27,44 @@ fn pause_ms(failures: u32, seed: u64) -> u64 {
     pause * 3 / 4 + u64::from(crc32fast::hash(&seed.to_le_bytes())) % (pause / 2)
 }
 
+impl JobRecord {
+    /// Gives back the attempt of a run that has ended by `ending`, if that is no fault of the job. Returns whether it has.
+    fn return_for_free(&mut self, ending: Ending) -> bool {
+        // A single attempt means "at most once", and a job that is released may have run.
+        let is_free = self.returns < FREE_RETURNS_MAX
+            && (ending == Ending::Pass || (ending == Ending::Release && self.attempts_max > 1));
+        if is_free {
+            self.returns += 1;
+            self.attempts = self.attempts.saturating_sub(1);
+        }
+        is_free
+    }
+}
+
 impl TransactionOverlay<'_> {
-    /// Returns the place of the job that `lease` may take next.
-    fn next_place(&mut self, queue: &OpenQueue, lease: &LeaseRecord) -> ReadResult<Option<Bytes>> {
-        if queue.record.suspects > 0 && lease.suspect_taken_at.is_none() {
+    /// Returns the place of the job that `lease` may take next. `deaths_max` deaths set a job aside.
+    fn next_place(
+        &mut self,
+        queue: &OpenQueue,
+        lease: &LeaseRecord,
+        deaths_max: u32,
+    ) -> ReadResult<Option<Bytes>> {
+        if lease.suspects > 0 && !lease.suspects_since.has_expired(SOLITUDE_MS, self.now) {
+            return Ok(None);
+        }
+
+        if queue.record.suspects > 0 {
             let lane = queue.keys.place(Lane::Suspects, b"");
             if let Some(place) = self.first_keys(&lane, &lane, 1)?.pop() {
-                let due = self.job(&queue.keys, job_in_place(&place))?.map_or(LogTime(0), |job| job.due);
-                if lease.jobs == 0 || due.has_expired(SOLITUDE_MS, self.now) {
+                let job = self.job(&queue.keys, job_in_place(&place))?.unwrap_or_default();
+                let may_join = lease.suspects == 0 || u32::from(job.deaths) + 1 != deaths_max;
+                if lease.jobs == 0 || (may_join && job.due.has_expired(SOLITUDE_MS, self.now)) {
                     return Ok(Some(place));
                 }
             }
         }
 
-        let is_alone = lease.suspect_taken_at.is_some_and(|at| !at.has_expired(SOLITUDE_MS, self.now));
-        if is_alone || queue.record.due <= queue.record.suspects.into() {
+        if queue.record.due <= queue.record.suspects.into() {
             return Ok(None);
         }
         let floor = queue.keys.place(Lane::Ready, &queue.record.floor);
@@ -60,7 +84,8 @@ impl TransactionOverlay<'_> {
             return Ok(Took::Nothing);
         }
         let mut lease = self.open_lease(terms)?;
-        let Some(id) = self.next_place(&queue, &lease)?.map(|place| job_in_place(&place)) else {
+        let deaths_max = DEATHS_MIN.max(attempts_max / ATTEMPTS_PER_DEATH);
+        let Some(id) = self.next_place(&queue, &lease, deaths_max)?.map(|place| job_in_place(&place)) else {
             return Ok(Took::HeldBack);
         };
         let Some(mut job) = self.job(&queue.keys, id)?.filter(|job| job.state == JobState::Due) else {
@@ -72,7 +97,6 @@ impl TransactionOverlay<'_> {
             queue.record.floor = job.rank(id);
         }
 
-        let deaths_max = DEATHS_MIN.max(attempts_max / ATTEMPTS_PER_DEATH);
         let took = if job.attempts >= attempts_max || u32::from(job.deaths) >= deaths_max {
             job = JobRecord { state: JobState::Failed, unix_ms, ..job };
             Took::SetAside
@@ -80,7 +104,10 @@ impl TransactionOverlay<'_> {
             lease.jobs = lease.jobs.saturating_add(1);
             if job.is_suspect() {
                 sometimes!("a job that has seen its workers die was taken");
-                lease.suspect_taken_at = Some(self.now);
+                if lease.suspects == 0 {
+                    lease.suspects_since = self.now;
+                }
+                lease.suspects = lease.suspects.saturating_add(1);
             }
             self.own(terms, lease, &queue.keys.record(id))?;
             let attempts = job.attempts + 1;
@@ -135,13 +162,7 @@ impl TransactionOverlay<'_> {
 
     /// Returns the record of a job whose run has ended without success.
     fn after_run(&self, id: u64, mut job: JobRecord, ending: Ending, unix_ms: u64) -> JobRecord {
-        // A single attempt means "at most once", and a job that is released may have run.
-        let is_free = job.returns < FREE_RETURNS_MAX
-            && (ending == Ending::Pass || (ending == Ending::Release && job.attempts_max > 1));
-        if is_free {
-            job.returns += 1;
-            job.attempts = job.attempts.saturating_sub(1);
-        }
+        let is_free = job.return_for_free(ending);
         job.last_ending = match ending {
             Ending::Release => LastEnding::Release,
             Ending::Pass => LastEnding::Pass,
@@ -166,22 +187,33 @@ impl TransactionOverlay<'_> {
         JobRecord { state: JobState::Due, ..job }
     }
 
-    /// Gives back the job with the record `key`, because its `lease` has expired. The next take sets it aside if that is due, so that
+    /// Gives back the job with the record `key`, because its `lease` has ended. The next take sets it aside if that is due, so that
     /// a worker can log it.
-    pub(in crate::kv) fn count_death(&mut self, lease: u64, key: &[u8]) -> StepResult {
+    pub(in crate::kv) fn take_back(&mut self, lease: u64, key: &[u8]) -> StepResult {
         let Some((keys, QueuePart::Record(id))) = QueueKeys::parse(key) else { return Ok(()) };
         let is_held = |job: &JobRecord| job.state == JobState::Running && job.holder == lease;
         let Some(mut job) = self.job(&keys, id)?.filter(is_held) else { return Ok(()) };
+        let (resigned_after, token) =
+            (self.lease(lease)?.and_then(|lease| lease.resigned_after), self.version_of(key)?);
         let mut queue = self.open_queue(keys)?;
         self.lift_job(&mut queue, id, &job)?;
 
-        sometimes!("a job came back after its lease had expired");
-        job.deaths = job.deaths.saturating_add(1);
-        if job.is_suspect() {
-            job.due = self.now;
+        job.state = JobState::Due;
+        match resigned_after {
+            Some(begun_through) if token > begun_through => job.attempts = job.attempts.saturating_sub(1),
+            Some(_) => {
+                job.return_for_free(Ending::Release);
+                (job.last_ending, job.reason) = (LastEnding::Release, Bytes::new());
+            }
+            None => {
+                sometimes!("a job came back after its lease had expired");
+                (job.last_ending, job.reason) = (LastEnding::Death, Bytes::new());
+                job.deaths = job.deaths.saturating_add(1);
+                if job.is_suspect() {
+                    job.due = self.now;
+                }
+            }
         }
-        let job =
-            JobRecord { state: JobState::Due, last_ending: LastEnding::Death, reason: Bytes::new(), ..job };
         self.put_job(&mut queue, id, job)?;
         self.save_queue(queue)
     }

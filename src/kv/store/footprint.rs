@@ -39,7 +39,7 @@ const KEY_COPIES_PER_TTL: u64 = 2;
 const COUNTER_VALUE_DIGITS_MAX: u64 = 20;
 /// The most copies of its key, and the most further bytes, that an action stores. Both are those of a queue's first job, if it is delayed.
 const KEY_COPIES_PER_ACTION: usize = 7;
-const ACTION_FOOTPRINT_BYTES: u64 = 832;
+const ACTION_FOOTPRINT_BYTES: u64 = 864;
 
 /// Returns the footprint of one pair.
 pub(in crate::kv) fn pair_footprint(key: &[u8], value: &[u8], has_ttl: bool) -> u64 {

@@ -221,6 +221,7 @@ fn actions_match_their_golden_bytes() {
         check(Action::Acquire { lease, permits: 3, if_taken }, &format!("02 09 fbe803 01 03 0{number}"));
     }
     check(Action::Release { lease: 9, token: 4 }, "03 09 04");
+    check(Action::Resign { lease: 9, begun_through: 4 }, "08 09 04");
     check(Action::Push { delay_ms: 1, priority: 128, unix_ms: 2 }, "04 01 80 02");
     check(Action::Take { lease, attempts_max: 20, unix_ms: 2 }, "05 09 fbe803 01 14 02");
 

@@ -28,6 +28,11 @@ fn add_random_step(steps: Transaction, rng: &mut SplitMix64, model: &Model) -> T
 
     match rng.below(24) {
         0 | 1 => steps.perform(Action::Renew(lease), lease_key(id), Bytes::new()),
+        17 if rng.below(3) == 0 => steps.perform(
+            Action::Resign { lease: id, begun_through: model.index.saturating_sub(rng.below(9)) },
+            lease_key(id),
+            Bytes::new(),
+        ),
         2 => steps.perform(Action::Claim(lease), key, value),
         3 => match rng.below(3) {
             0 => steps.put(key, value),
@@ -213,6 +218,23 @@ fn a_job_that_kills_its_workers_fails_alone() {
 }
 
 #[test]
+fn long_jobs_that_have_all_seen_their_worker_die_run_together_again_until_their_last_chance() {
+    let mut worker = Worker::with_jobs(100);
+    let running = [0; 5].map(|_| {
+        for _ in 0..=60 {
+            while matches!(worker.take(), Took::Job(_)) {}
+            worker.now += 500;
+            worker.perform(Action::Renew(LeaseTerms { id: 1, ttl_ms: 1_000, is_private: false }));
+        }
+        let running = worker.log.map.queue_record(&worker.queue.head).unwrap().running;
+        worker.now += 1_000;
+        worker.log.apply(worker.now, Request::Tick);
+        running
+    });
+    assert_eq!(running, [100, 100, 100, 100, 1]);
+}
+
+#[test]
 fn the_expiry_of_a_large_lease_takes_several_entries() {
     let mut worker = Worker::with_jobs(1_100);
     while worker.take() != Took::Nothing {}
@@ -297,7 +319,8 @@ fn the_stored_keys_of_a_lease_a_waiter_and_a_job_match_their_golden_bytes() {
         "65 68 0000000000000001 6a 712fff7132 6a 0000000000002000 =",
         "65 68 0000000000000001 6c 6c2f 30303030303030303030303030303065303030 =",
         "65 68 0000000000000001 6c 6c2f 30303030303030303030303030303131303030 =",
-        "65 72 0000000000000001 = 01 00 a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1 000000000000000b 00000000 00000003 00000001 ffffffffffffffff",
+        "65 72 0000000000000001 = 01 00 a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1 000000000000000b 00000000 00000003 00000001 00000000 \
+         0000000000000000 ffffffffffffffff",
         // The queue, its alarm, and the place of the delayed job.
         "6a 712fff7132 = 01 0000000000000001 00000000 0000000000000001 00000001 0000000000000000 0000000000000000 \
          80 0000000000000000 0000000000002000",
@@ -314,7 +337,7 @@ fn the_stored_keys_of_a_lease_a_waiter_and_a_job_match_their_golden_bytes() {
         // The holder, the waiter, and the mark of a used queue.
         "6c 6c2f 30303030303030303030303030303065303030 = 0001",
         "6c 6c2f 30303030303030303030303030303131303030 = 8001",
-        "75 ae27 =",
+        "75 6e f003db3c8fddc361 =",
     ];
     assert_eq!(Vec::from_iter(found), expected.map(|line| line.replace(' ', "")));
 }

@@ -99,7 +99,7 @@ impl TestCluster {
 }
 
 #[test]
-fn a_private_map_closes_all_sessions_and_deletes_leased_keys_at_its_next_open() {
+fn a_private_map_closes_all_sessions_and_ends_its_leases_at_its_next_open() {
     let limits = Limits { sessions: sample!(20_000, Limits::default().sessions), ..Limits::default() };
     let mut cluster = sole_voter(limits);
     let session = cluster.open_session(0);

@@ -261,8 +261,8 @@ impl KeyPermissionChecker<'_> {
             }
             TransactionWriteStep::Clear { keys } => self.check_range(keys, KeyAccess::Write),
             TransactionWriteStep::Perform { key, action, .. } => match **action {
-                // The map lets only a lease's own client renew it.
-                Action::Renew(_) => Ok(()),
+                // The map lets only a lease's own client renew or end it.
+                Action::Renew(_) | Action::Resign { .. } => Ok(()),
                 Action::Acquire { .. } | Action::Take { .. } => {
                     self.check_key(key, KeyAccess::Read).and_then(|()| self.check_key(key, KeyAccess::Write))
                 }

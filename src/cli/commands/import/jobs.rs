@@ -40,10 +40,8 @@ pub(super) struct ImportedJob {
 /// Puts jobs together from the pairs of a file. The pairs that describe a job precede its value.
 #[derive(Default)]
 pub(super) struct JobReader {
-    /// Tells this file from other exports: the hash of its first pair of a queue, which has a version and a line.
-    source: Option<u64>,
-    /// The number of jobs so far, by queue.
-    positions: BTreeMap<QueueKeys, u64>,
+    /// The source of each queue, and the position of its last job.
+    progress: BTreeMap<QueueKeys, (u64, u64)>,
     /// The last record, with its key.
     record: Option<(Vec<u8>, JobRecord)>,
     /// The attempts of the jobs of release 0.9.0, by queue and id.
@@ -62,16 +60,19 @@ impl JobReader {
     /// Reads the next pair of the file, and returns the job whose value that is.
     pub(super) fn read(&mut self, pair: &ImportedPair) -> Result<Option<ImportedJob>, String> {
         let Some(queue) = queue_with_key(&pair.key) else { return Ok(None) };
-        let source = *self.source.get_or_insert_with(|| {
-            let numbers = [pair.version, pair.line as u64].map(u64::to_be_bytes);
-            let hash = blake3::hash(&[numbers.as_flattened(), &pair.key, &pair.value].concat());
-            hash.as_bytes().first_chunk().copied().map_or(0, u64::from_be_bytes)
-        });
-
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let Some(record) = self.record_of_value(&queue, pair, now)? else { return Ok(None) };
-        let position = self.positions.entry(queue.clone()).or_default();
-        *position += 1;
+
+        // Exports that begin with the same job are of one queue, whose ids rise. The jobs of 0.9.0 have no such order, so each import
+        // of theirs is a source of its own.
+        let id =
+            if let Some((_, QueuePart::Value(id))) = QueueKeys::parse(&pair.key) { Some(id) } else { None };
+        let (source, position) = self.progress.entry(queue.clone()).or_insert_with(|| {
+            let time = if id.is_some() { record.unix_ms } else { now.as_nanos() as u64 };
+            let hash = blake3::hash(&[&time.to_be_bytes()[..], &pair.key, &pair.value].concat());
+            (hash.as_bytes().first_chunk().copied().map_or(0, u64::from_be_bytes), 0)
+        });
+        *position = id.unwrap_or(position.saturating_add(1));
 
         let delay_ms = match record.state {
             JobState::Failed => None,
@@ -80,7 +81,7 @@ impl JobReader {
         };
         let JobRecord { priority, attempts, unix_ms, reason, .. } = record;
         let import = JobImport {
-            source,
+            source: *source,
             position: *position,
             is_forced: false,
             delay_ms,

@@ -12,8 +12,8 @@ pub(crate) struct Property {
     pub(crate) contenders: BTreeMap<Bytes, Place>,
     /// By the key of the job's record.
     pub(crate) jobs: BTreeMap<Bytes, Job>,
-    /// The export that has first used a queue, by the short hash of its name.
-    first_users: BTreeMap<u16, Option<u64>>,
+    /// The export that has first used a queue, or `None` for a push.
+    first_users: BTreeMap<QueueKeys, Option<u64>>,
     imported: BTreeMap<(u64, QueueKeys), u64>,
 }
 
@@ -23,7 +23,8 @@ pub(crate) struct Lease {
     owner: SessionOwner,
     is_private: bool,
     since: u64,
-    suspect_taken_at: Option<u64>,
+    suspects_since: u64,
+    resigned_after: Option<u64>,
     claims: BTreeMap<Vec<u8>, u64>,
 }
 
@@ -235,6 +236,17 @@ impl Entry<'_> {
         let (queue, new_id) = (QueueKeys { head: key.clone() }, self.version * 4_096 + step as u64);
         let number = match action {
             Action::Renew(terms) => self.renew(owner, terms).into(),
+            Action::Resign { lease, begun_through } => {
+                if let Some(lease) = self
+                    .all
+                    .leases
+                    .get_mut(&lease)
+                    .filter(|lease| lease.owner == owner && lease.end > self.now)
+                {
+                    (lease.end, lease.resigned_after) = (self.now, Some(begun_through));
+                }
+                0
+            }
             Action::Claim(terms) => {
                 let (version, end) = (self.version, self.now.saturating_add(terms.ttl_ms.into()));
                 self.extend(owner, terms)?.claims.insert(key.to_vec(), version);
@@ -284,7 +296,8 @@ impl Entry<'_> {
             owner,
             is_private: terms.is_private,
             since: self.version,
-            suspect_taken_at: None,
+            suspects_since: 0,
+            resigned_after: None,
             claims: BTreeMap::new(),
         };
         let lease = self.all.leases.entry(terms.id).or_insert(new);
@@ -360,11 +373,20 @@ impl Entry<'_> {
                     place.version = self.version;
                 }
             }
-        } else if let Some(mut job) = self.lift(key) {
-            job.deaths += 1;
-            job.reason = Bytes::new();
-            if job.is_suspect() {
-                job.due = self.now;
+        } else if let Some(mut job) = self.all.jobs.remove(key) {
+            match self.all.leases[&lease].resigned_after {
+                Some(begun_through) if job.version > begun_through => job.attempts -= 1,
+                Some(_) if job.returns < 20 && job.attempts_max > 1 => {
+                    (job.returns, job.attempts, job.reason) =
+                        (job.returns + 1, job.attempts - 1, Bytes::new());
+                }
+                Some(_) => job.reason = Bytes::new(),
+                None => {
+                    (job.deaths, job.reason) = (job.deaths + 1, Bytes::new());
+                    if job.is_suspect() {
+                        job.due = self.now;
+                    }
+                }
             }
             self.put_back(job);
         } else if self.all.leases.get_mut(&lease).unwrap().claims.remove(&key[..])
@@ -375,15 +397,7 @@ impl Entry<'_> {
     }
 
     fn first_user(&mut self, queue: &QueueKeys, user: Option<u64>) -> Option<u64> {
-        *self.all.first_users.entry(crc32fast::hash(queue.name()) as u16).or_insert(user)
-    }
-
-    fn lift(&mut self, key: &[u8]) -> Option<Job> {
-        let job = self.all.jobs.remove(key)?;
-        if job.state == JobState::Running && job.is_suspect() {
-            self.all.leases.get_mut(&job.holder).unwrap().suspect_taken_at = None;
-        }
-        Some(job)
+        *self.all.first_users.entry(queue.clone()).or_insert(user)
     }
 
     fn store(&mut self, job: Job, state: JobState) {
@@ -415,23 +429,25 @@ impl Entry<'_> {
 
         let is_long_ago = |at: u64| at.saturating_add(SOLITUDE_MS) <= self.now;
         let is_idle = !self.all.jobs.values().any(|job| job.runs_in(terms.id));
-        let suspect_taken_at = self.all.leases.get(&terms.id).and_then(|lease| lease.suspect_taken_at);
-        let suspect = due
-            .iter()
-            .find(|job| job.is_suspect())
-            .filter(|job| suspect_taken_at.is_none() && (is_idle || is_long_ago(job.due)));
-        let other =
-            due.iter().find(|job| !job.is_suspect()).filter(|_| suspect_taken_at.is_none_or(is_long_ago));
+        let has_suspect = self.all.jobs.values().any(|job| job.runs_in(terms.id) && job.is_suspect());
+        if has_suspect && !is_long_ago(self.all.leases[&terms.id].suspects_since) {
+            return Ok(Took::HeldBack);
+        }
+        let deaths_max = (attempts_max / 4).max(5);
+        let may_join =
+            |job: &Job| is_long_ago(job.due) && !(has_suspect && u32::from(job.deaths) == deaths_max - 1);
+        let suspect = due.iter().find(|job| job.is_suspect()).filter(|job| is_idle || may_join(job));
+        let other = due.iter().find(|job| !job.is_suspect());
         let Some(job) = suspect.or(other).map(|job| (*job).clone()) else { return Ok(Took::HeldBack) };
 
-        if job.attempts >= attempts_max || u32::from(job.deaths) >= (attempts_max / 4).max(5) {
+        if job.attempts >= attempts_max || u32::from(job.deaths) >= deaths_max {
             self.store(job, JobState::Failed);
             return Ok(Took::SetAside);
         }
         let (id, now) = (job.id, self.now);
         let lease = self.extend(owner, terms)?;
-        if job.is_suspect() {
-            lease.suspect_taken_at = Some(now);
+        if !has_suspect {
+            lease.suspects_since = now;
         }
         self.store(
             Job { attempts: job.attempts + 1, attempts_max, holder: terms.id, ..job },
@@ -447,7 +463,7 @@ impl Entry<'_> {
             (Some(JobState::Running), _) | (Some(JobState::Failed), Ending::Done | Ending::Revive) => {}
             _ => return false,
         }
-        let mut job = self.lift(key).unwrap();
+        let mut job = self.all.jobs.remove(key).unwrap();
         match ending {
             Ending::Done => {}
             Ending::Revive => self.put_back(Job::new(&job.queue, new_id, job.value, job.priority, self.now)),
