@@ -19,7 +19,7 @@ use super::layers::ReadResult;
 use super::leases::lease_with_key;
 use super::machine::StateMachine;
 use super::overlay::{StepResult, TransactionOverlay};
-use super::query::history::{KeyChangeObserver, KeyEffect};
+use super::query::history::KeyChangeObserver;
 use super::store::ttl::KEYS_EXPIRED_PER_TICK_MAX;
 
 impl TransactionOverlay<'_> {
@@ -65,15 +65,7 @@ impl StateMachine {
         limit: usize,
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<usize> {
-        let expire = |overlay: &mut TransactionOverlay<'_>| overlay.expire(key, end, limit);
-        // A node that goes on beside a damaged block must not be held up by consequences that it cannot read.
-        let is_unreadable = self.pairs.expires_unreadable()
-            && self
-                .clone()
-                .change(&mut |_: &[u8], _: KeyEffect<'_>| {}, expire)
-                .is_err_and(|error| error.is_damage());
-
-        if !is_unreadable && let Some(count) = self.change(observer, expire)? {
+        if let Some(count) = self.change(observer, |overlay| overlay.expire(key, end, limit))? {
             return Ok(count);
         }
         self.pairs.remove_expired_pair(key, observer).map(|()| 1)

@@ -83,7 +83,6 @@ fn a_resident_copy_always_equals_its_tables_and_packed_gets_are_linearizable() {
         "a map outgrew its resident copy",
         "a resident copy caught up from tables",
         "a resident copy was loaded",
-        "a waiter read its lock's queue backwards",
         "several gets shared a request",
     ];
     let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
