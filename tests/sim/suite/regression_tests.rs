@@ -46,7 +46,7 @@ fn a_member_that_crashes_after_dropping_its_tables_starts_again() {
 /// A slow leader's merge filled its disk for a moment, and writes were refused.
 #[test]
 fn a_write_waits_for_the_space_that_a_merge_has_borrowed() {
-    assert_reaches(redrawn(4_001_003, 4_135_403), "a write waited for the space that a job was returning");
+    assert_reaches(redrawn(4_001_003, 4_162_283), "a write waited for the space that a job was returning");
 }
 
 /// The log kept the bound of a disk that was full at its start.
@@ -138,7 +138,7 @@ fn an_interrupted_stream_is_dropped_once_its_member_has_gone_on_without_it() {
 #[test]
 fn reads_of_different_ranges_of_the_log_are_no_repeated_job() {
     assert_reaches(
-        redrawn(20_001_065, 20_162_345),
+        redrawn(20_001_065, 20_242_985),
         "many ranges of the log were read before any member had moved",
     );
 }
