@@ -171,7 +171,7 @@ class Job(BaseJob[V]):
                 with suppress(Error):
                     self.retry(reason=error)
         finally:
-            self._taken.abandon()
+            self._taken.abandon(_reason(error) if isinstance(error, Exception) else None)
 
 
 class AsyncJob(BaseJob[V]):
@@ -205,7 +205,7 @@ class AsyncJob(BaseJob[V]):
                 with suppress(Error):
                     await self.retry(reason=error)
         finally:
-            self._taken.abandon()
+            self._taken.abandon(_reason(error) if isinstance(error, Exception) else None)
 
 
 class _Failed(Generic[V]):

@@ -189,9 +189,9 @@ impl Job {
         });
     }
 
-    /// Releases the job in the background, unless it has ended.
-    fn abandon(&self) {
-        self.leave(Ending::Release, "");
+    /// Retries the job in the background if its block has a `failure`, and otherwise releases it, unless it has ended.
+    fn abandon(&self, failure: Option<&str>) {
+        self.leave(failure.map_or(Ending::Release, |_| Ending::Retry(None)), failure.unwrap_or_default());
     }
 
     /// Leaves the job, which this program cannot decode, to another worker.

@@ -284,3 +284,13 @@ def test_the_job_of_a_killed_worker_comes_back_and_its_forked_child_holds_none(t
         assert running.hear() == 1
         jobs = [m.queue("jobs").take(PATIENCE) for _ in range(2)]
         assert {job.value: job.attempts for job in jobs} == {"job": 2, "child": 1}
+
+
+def test_an_exception_uses_an_attempt_even_if_the_worker_is_unsure_of_its_hold(m, name, monkeypatch):
+    queue = m.queue(name, ttl=LONG, attempts=1)
+    queue.push(1)
+    monkeypatch.setattr(raftmap.Job, "held", False)
+    with suppress(ValueError), queue.take():
+        raise ValueError("no route")
+    wait_until(queue.failed)
+    assert queue.failed()[0].reason == "ValueError: no route"

@@ -83,9 +83,9 @@ pub enum Ending {
 /// A job of an export. The step's value is the job's reason, and then its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobImport {
-    /// Tells the queue of this export from that of any other, unless both began with the same job.
+    /// The hash of all that the export has of this queue.
     pub source: u64,
-    /// A number that rises from job to job of the source. Each is added at most once.
+    /// The job's number among those of the source, from 1. Each is added at most once.
     pub position: u64,
     /// Whether a queue that has had other jobs gets this one too.
     pub is_forced: bool,

@@ -279,9 +279,12 @@ fn an_import_adds_each_job_once_and_only_on_request_to_a_queue_that_has_had_othe
     std::fs::write(&export, run(&["export", "--dir", &old]).expect_code(0).stdout).unwrap();
 
     assert_eq!(finish_all(&new), 0);
-    for (flags, jobs) in
-        [(&["--jobs", "skip"][..], 0), (&[], 300), (&[], 0), (&["--from-line", "99", "--jobs", "add"], 0)]
-    {
+    for (flags, jobs) in [
+        (&["--jobs", "skip"][..], 0),
+        (&["--from-line", "99"], 300),
+        (&[], 0),
+        (&["--from-line", "99", "--jobs", "add"], 0),
+    ] {
         import(&new, flags).expect_code(0);
         assert_eq!(finish_all(&new), jobs, "{flags:?}");
     }
@@ -293,9 +296,13 @@ fn an_import_adds_each_job_once_and_only_on_request_to_a_queue_that_has_had_othe
     import(&old, &["--jobs", "add"]).expect_code(0);
     assert_eq!(finish_all(&old), 300);
 
-    // The export of another map may look the same but for a job's value.
+    // The export of another map may look the same but for the values of its later jobs.
     let text = std::fs::read_to_string(&export).unwrap();
-    std::fs::write(&export, text.replace(r#""job""#, r#""new""#)).unwrap();
+    std::fs::write(
+        &export,
+        text.replacen(r#""job""#, "KEPT", 1).replace(r#""job""#, r#""new""#).replace("KEPT", r#""job""#),
+    )
+    .unwrap();
     import(&new, &[]).expect_code(4);
     import(&new, &["--jobs", "add"]).expect_code(0);
     assert_eq!(finish_all(&new), 300);

@@ -274,8 +274,11 @@ impl LeaseKeeper {
         // A task of its own sees the commit through, whatever becomes of the caller.
         let task = async move {
             let mut caller = Some((sender, in_flight));
-            let on_long_doubt =
-                || drop(caller.take().map(|(sender, _)| sender.send(Ok(Acquisition::InDoubt))));
+            let on_long_doubt = || {
+                if let Some((sender, _)) = caller.take() {
+                    let _has_left = sender.send(Ok(Acquisition::InDoubt));
+                }
+            };
             let outcome = keeper.commit_and_keep(build, gain, on_long_doubt).await;
             if let Some((sender, _in_flight)) = caller
                 && let Err(Ok(Acquisition::Done(_, Some(unwanted)))) = sender.send(outcome)

@@ -189,7 +189,7 @@ impl Tenure {
         };
         if let (Transacted::Done { number: 1.., .. }, Some((queue, _))) = (transacted, &property.job) {
             let (queue, reason) = (queue.name().escape_ascii(), String::from_utf8_lossy(&reason));
-            tracing::warn!(%queue, ?reason, "a job has failed for good, and was set aside");
+            tracing::warn!(%queue, ?ending, ?reason, "a job has failed for good, and was set aside");
         }
         Ok(transacted)
     }

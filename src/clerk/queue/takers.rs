@@ -116,7 +116,7 @@ impl Takers {
                 }
             }
             // Until this take is applied, the next scout would find the same job.
-            last_in_line = Some(scouting).filter(|_| self.credits.load(Ordering::Relaxed) == 0);
+            last_in_line = (self.credits.load(Ordering::Relaxed) == 0).then_some(scouting);
         }
 
         let mut changes = self.lease.changes.subscribe();

@@ -160,7 +160,9 @@ impl JobRecord {
     pub fn describe_ending(&self) -> String {
         match self.last_ending {
             _ if !self.reason.is_empty() => String::from_utf8_lossy(&self.reason).into(),
-            LastEnding::Failure => "its last attempt has failed".into(),
+            LastEnding::Failure => {
+                "its last attempt has failed, without a reason or without room for one".into()
+            }
             LastEnding::Death => "its worker has died, or was cut off".into(),
             LastEnding::Release => "its worker has stopped".into(),
             LastEnding::Pass => "its worker could not decode it".into(),

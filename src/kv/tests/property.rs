@@ -19,8 +19,11 @@ fn pick<T: Clone>(rng: &mut SplitMix64, all: impl IntoIterator<Item = T>) -> Opt
 /// Adds a step that mostly concerns something that exists.
 fn add_random_step(steps: Transaction, rng: &mut SplitMix64, model: &Model) -> Transaction {
     let id = rng.below(5);
-    let lease =
-        LeaseTerms { id, ttl_ms: [60, 400, 400, 5_000, 90_000][id as usize], is_private: id % 2 == 0 };
+    let lease = LeaseTerms {
+        id,
+        ttl_ms: [60, 400, 400, 5_000, 90_000][id as usize],
+        is_private: id.is_multiple_of(2),
+    };
     let (key, value) =
         (Bytes::from(format!("k{}", rng.below(4))), Bytes::from(vec![b'v'; rng.below(4) as usize]));
     let (head, priority) = (QueueKeys::of(&[b'a' + rng.below(2) as u8]).head, 127 + rng.below(2) as u8);
@@ -65,8 +68,7 @@ fn add_random_step(steps: Transaction, rng: &mut SplitMix64, model: &Model) -> T
         12 if model.property.jobs.len() < 12 => {
             let (source, position, is_forced) =
                 (rng.below(2), rng.below(model.index / 20 + 2), rng.below(2) == 0);
-            let (delay_ms, reason_bytes) =
-                (Some(delay_ms).filter(|_| rng.below(4) > 0), value.len() as u16 / 2);
+            let (delay_ms, reason_bytes) = ((rng.below(4) > 0).then_some(delay_ms), value.len() as u16 / 2);
             let import = JobImport {
                 source,
                 position,

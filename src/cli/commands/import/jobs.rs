@@ -2,12 +2,17 @@
 //!
 //! An export has a queue's keys as they are stored. They are not copied, because they depend on their map's clock and leases. Each
 //! job is instead added by a step of its own, in the order of the file, and the map refuses one that it may have run (`kv/jobs`).
+//!
+//! The map recognises a repeated import by the *source*: the hash of all of a queue's lines. So the jobs wait in a temporary file until
+//! the input has ended, and `--from-line` does not apply to them.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Seek, Write};
 use std::time::{Duration, SystemTime};
 
 use raftmap::errors::{AbortReason, Aborted};
-use raftmap::lines::pairs::ImportedPair;
+use raftmap::lines::pairs::{ImportedPair, pair_to_json};
 use raftmap::results::Bytes;
 use raftmap::settings::Limits;
 use raftmap::{
@@ -17,6 +22,11 @@ use raftmap::{
 
 use super::ImportCounts;
 use super::batches::{BatchFailure, IfPresent, PairError};
+use super::formats::{ImportFormat, ImportOptions};
+use super::spool::spool_error;
+
+/// The shortest TTL that a line can have.
+const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// The values of `--jobs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -40,8 +50,8 @@ pub(super) struct ImportedJob {
 /// Puts jobs together from the pairs of a file. The pairs that describe a job precede its value.
 #[derive(Default)]
 pub(super) struct JobReader {
-    /// The source of each queue, and the position of its last job.
-    progress: BTreeMap<QueueKeys, (u64, u64)>,
+    /// The hash of each queue's lines, and the number of its jobs so far.
+    progress: BTreeMap<QueueKeys, ([u8; 32], u64)>,
     /// The last record, with its key.
     record: Option<(Vec<u8>, JobRecord)>,
     /// The attempts of the jobs of release 0.9.0, by queue and id.
@@ -56,6 +66,62 @@ pub(super) fn queue_with_key(key: &[u8]) -> Option<QueueKeys> {
     QueueKeys::parse(key).map(|(queue, _)| queue).or_else(old)
 }
 
+/// Keeps the lines of all queues until the input has ended.
+#[derive(Default)]
+pub(super) struct JobSpool {
+    /// The lines, and the number of the first in the input.
+    file: Option<(BufWriter<File>, usize)>,
+    reader: JobReader,
+}
+
+impl JobSpool {
+    /// Keeps `pair`, which belongs to `queue`.
+    pub(super) fn add(&mut self, queue: QueueKeys, pair: &ImportedPair) -> io::Result<()> {
+        let (hash, _) = self.reader.progress.entry(queue).or_default();
+        let numbers = [pair.version, pair.key.len() as u64].map(u64::to_be_bytes);
+        *hash = blake3::hash(&[&hash[..], numbers.as_flattened(), &pair.key, &pair.value].concat()).into();
+
+        let (file, _) = match &mut self.file {
+            Some(file) => file,
+            none => none.insert((BufWriter::new(tempfile::tempfile().map_err(spool_error)?), pair.line)),
+        };
+        let now = SystemTime::now();
+        writeln!(
+            file,
+            "{}",
+            pair_to_json(
+                &pair.key,
+                &pair.value,
+                pair.version,
+                pair.ttl_at(now).map(|left| left.max(MILLISECOND)),
+                now
+            )
+        )
+        .map_err(spool_error)
+    }
+
+    /// Passes each job to `take`.
+    pub(super) fn replay(
+        mut self,
+        mut take: impl FnMut(ImportedJob) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let Some((file, first_line)) = self.file else { return Ok(()) };
+        let rewound =
+            file.into_inner().map_err(io::Error::from).and_then(|mut file| file.rewind().map(|()| file));
+        let lines = BufReader::new(rewound.map_err(|error| spool_error(error).to_string())?);
+        let read = ImportFormat::Jsonl.read(
+            lines,
+            &ImportOptions { partial: true, empty_values: true, ..ImportOptions::default() },
+            &mut |pair| {
+                self.reader
+                    .read(&ImportedPair { line: first_line + pair.line - 1, ..pair })?
+                    .map_or(Ok(()), &mut take)
+            },
+        );
+        read.map(drop)
+    }
+}
+
 impl JobReader {
     /// Reads the next pair of the file, and returns the job whose value that is.
     pub(super) fn read(&mut self, pair: &ImportedPair) -> Result<Option<ImportedJob>, String> {
@@ -63,16 +129,8 @@ impl JobReader {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let Some(record) = self.record_of_value(&queue, pair, now)? else { return Ok(None) };
 
-        // Exports that begin with the same job are of one queue, whose ids rise. The jobs of 0.9.0 have no such order, so each import
-        // of theirs is a source of its own.
-        let id =
-            if let Some((_, QueuePart::Value(id))) = QueueKeys::parse(&pair.key) { Some(id) } else { None };
-        let (source, position) = self.progress.entry(queue.clone()).or_insert_with(|| {
-            let time = if id.is_some() { record.unix_ms } else { now.as_nanos() as u64 };
-            let hash = blake3::hash(&[&time.to_be_bytes()[..], &pair.key, &pair.value].concat());
-            (hash.as_bytes().first_chunk().copied().map_or(0, u64::from_be_bytes), 0)
-        });
-        *position = id.unwrap_or(position.saturating_add(1));
+        let (hash, position) = self.progress.entry(queue.clone()).or_default();
+        *position += 1;
 
         let delay_ms = match record.state {
             JobState::Failed => None,
@@ -81,7 +139,7 @@ impl JobReader {
         };
         let JobRecord { priority, attempts, unix_ms, reason, .. } = record;
         let import = JobImport {
-            source: *source,
+            source: hash.first_chunk().copied().map_or(0, u64::from_be_bytes),
             position: *position,
             is_forced: false,
             delay_ms,
@@ -156,6 +214,10 @@ impl JobReader {
 }
 
 impl ImportedJob {
+    pub(super) fn bytes(&self) -> usize {
+        self.queue.head.len() + self.reason.len() + self.value.len()
+    }
+
     /// Adds this job's step to `transaction`. A value that nearly fills `limits` leaves no room for the reason.
     pub(super) fn add_to(&self, transaction: Transaction, is_forced: bool, limits: &Limits) -> Transaction {
         let fits = limits.check_value((self.reason.len() + self.value.len()) as u64).is_ok();
@@ -193,19 +255,22 @@ pub(super) async fn put_jobs(
                 count /= 2;
             }
 
-            let added = match clerk.with_whole_keys().commit(steps(&rest[..count])).await {
-                Ok(Transacted::Done { number, .. }) => number.unsigned_abs(),
-                Ok(Transacted::Unmet { .. }) => 0,
-                Err(Error::Undone(Aborted { why: AbortReason::QueueUsed, .. })) => match if_present {
-                    IfPresent::RefuseOldCopy => {
-                        return Err(failure(first, PairError::QueueUsed(first.queue.name().into())));
-                    }
-                    IfPresent::Keep | IfPresent::Overwrite => 0,
-                },
+            match clerk.with_whole_keys().commit(steps(&rest[..count])).await {
+                Ok(Transacted::Done { number, .. }) => {
+                    done.jobs_added += number.unsigned_abs();
+                    done.jobs_known += (count as u64).saturating_sub(number.unsigned_abs());
+                }
+                Err(Error::Undone(Aborted { why: AbortReason::QueueUsed, .. }))
+                    if if_present == IfPresent::RefuseOldCopy =>
+                {
+                    return Err(failure(first, PairError::QueueUsed(first.queue.name().into())));
+                }
+                Ok(Transacted::Unmet { .. })
+                | Err(Error::Undone(Aborted { why: AbortReason::QueueUsed, .. })) => {
+                    done.jobs_left_out += count as u64
+                }
                 Err(error) => return Err(failure(first, PairError::Call(error))),
-            };
-            done.jobs_added += added;
-            done.jobs_left_out += (count as u64).saturating_sub(added);
+            }
             rest = &rest[count..];
         }
     }

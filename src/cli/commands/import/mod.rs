@@ -43,7 +43,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use self::batches::{BatchFailure, IfPresent, PairError, find_cluster_change, put_batch};
 use self::formats::{ImportFileSummary, ImportFormat, ImportOptions};
-use self::jobs::{ImportedJob, JobChoice, JobReader, put_jobs};
+use self::jobs::{ImportedJob, JobChoice, JobSpool, put_jobs};
 use self::versions::{LogIndexAdvancer, inserted_key_version};
 use crate::cli::args::files::TextReader;
 use crate::cli::args::map::{MapArgs, MapUse};
@@ -208,6 +208,8 @@ struct ImportCounts {
     expired: u64,
     /// The number of jobs that were added.
     jobs_added: u64,
+    /// The number of jobs that an earlier import has added.
+    jobs_known: u64,
     /// The number of jobs that were not, because they may have run in this map, or by request.
     jobs_left_out: u64,
 }
@@ -241,7 +243,7 @@ async fn put_pairs(
     style: OutputStyle,
 ) -> CliCommandResult {
     let format = source.format;
-    let (mut batches, summary) = args.read_in_batches(source);
+    let (mut batches, summary) = args.read_in_batches(source, true);
     let mut done = ImportCounts::default();
     let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
     let mut index = 0;
@@ -295,7 +297,7 @@ async fn put_pairs(
 
     if done.jobs_left_out > 0 && args.jobs.is_none() {
         args.print_note_about_input(&format!(
-            "{} jobs were left out, because they may have run in this map: `--jobs add` adds those that no import of this file has added",
+            "{} jobs were left out, because they may have run in this map: `--jobs add` adds them",
             done.jobs_left_out
         ));
     }
@@ -362,7 +364,7 @@ fn print_result(
     missing: Option<u64>,
     style: OutputStyle,
 ) -> CliCommandResult {
-    let ImportCounts { put, kept, expired, jobs_added, jobs_left_out } = done;
+    let ImportCounts { put, kept, expired, jobs_added, jobs_known, jobs_left_out } = done;
     let mut message = format!("{put} pairs put");
     let mut object = json!({ "put": put, "kept": kept });
     if if_absent || kept > 0 {
@@ -372,9 +374,13 @@ fn print_result(
         message += &format!(", {expired} had expired");
         object["expired"] = expired.into();
     }
-    if jobs_added + jobs_left_out > 0 {
+    if jobs_added + jobs_known + jobs_left_out > 0 {
         message += &format!(", {jobs_added} jobs added");
         (object["jobs_added"], object["jobs_left_out"]) = (jobs_added.into(), jobs_left_out.into());
+    }
+    if jobs_known > 0 {
+        message += &format!(", {jobs_known} jobs were imported before");
+        object["jobs_imported_before"] = jobs_known.into();
     }
     if jobs_left_out > 0 {
         message += &format!(", {jobs_left_out} jobs left out");
@@ -445,13 +451,14 @@ impl ImportArgs {
         output::print_note(&format!("raftmap: {}: {what}", self.input_display_name()));
     }
 
-    /// Starts a thread that reads the input, one batch ahead of the writes.
+    /// Starts a thread that reads the input, one batch ahead of the writes. The batches have its jobs if `has_jobs`.
     ///
     /// Returns a channel of the batches, and one for the reader's final result. After a read error, the pairs since the
     /// last full batch are dropped.
     fn read_in_batches(
         &self,
         ImportInput { format, input, replaced }: ImportInput,
+        has_jobs: bool,
     ) -> (mpsc::Receiver<ImportBatch>, oneshot::Receiver<Result<ImportFileSummary, String>>) {
         let (sender, batches) = mpsc::channel(1);
         let (summary_sender, summary) = oneshot::channel();
@@ -463,13 +470,13 @@ impl ImportArgs {
         // start, `summary_sender` is dropped, which the receiver reports as an error.
         let _detached = std::thread::Builder::new().name("raftmap-import".into()).spawn(move || {
             let mut batcher = Batcher { sender, batch: ImportBatch::default(), bytes: 0, if_absent };
-            let mut jobs = JobReader::default();
-            let read = format.read(input, &options, &mut |pair| {
-                // A job's identity depends on the lines before it, even on those that are skipped.
-                let job = jobs.read(&pair)?;
-                let is_wanted = pair.line >= from_line && !replaced.contains(&pair.line);
-                if is_wanted { batcher.add(pair, job) } else { Ok(()) }
+            let mut spool = JobSpool::default();
+            let read = format.read(input, &options, &mut |pair| match jobs::queue_with_key(&pair.key) {
+                Some(queue) if has_jobs => spool.add(queue, &pair).map_err(|error| error.to_string()),
+                None if pair.line >= from_line && !replaced.contains(&pair.line) => batcher.add(pair),
+                Some(_) | None => Ok(()),
             });
+            let read = read.and_then(|summary| spool.replay(|job| batcher.add_job(job)).map(|()| summary));
 
             // After a successful read, the last batch is sent even though it is not full.
             let read = read.and_then(|summary| batcher.send().map(|()| summary));
@@ -491,19 +498,25 @@ struct Batcher {
 }
 
 impl Batcher {
-    /// Adds `pair` to the batch, or the `job` that it completes, and sends the batch if it is then full.
-    fn add(&mut self, pair: ImportedPair, job: Option<ImportedJob>) -> Result<(), String> {
-        self.bytes += pair.key.len() + pair.value.len();
-        self.batch.last_line = pair.line;
-        self.batch.jobs.extend(job);
+    fn add(&mut self, pair: ImportedPair) -> Result<(), String> {
         // Of two pairs with one key, keep the one that sequential puts would leave in the map: the last, or with
         // `--if-absent` the first.
-        if jobs::queue_with_key(&pair.key).is_none()
-            && !(self.if_absent && self.batch.pairs.contains_key(&pair.key))
-        {
-            self.batch.pairs.insert(pair.key.clone(), pair);
+        if self.if_absent && self.batch.pairs.contains_key(&pair.key) {
+            return Ok(());
         }
+        self.bytes += pair.key.len() + pair.value.len();
+        self.batch.last_line = pair.line;
+        self.batch.pairs.insert(pair.key.clone(), pair);
+        self.send_if_full()
+    }
 
+    fn add_job(&mut self, job: ImportedJob) -> Result<(), String> {
+        self.bytes += job.bytes();
+        self.batch.jobs.push(job);
+        self.send_if_full()
+    }
+
+    fn send_if_full(&mut self) -> Result<(), String> {
         let length = self.batch.pairs.len() + self.batch.jobs.len();
         let is_full = length >= IMPORT_BATCH_PAIRS_MAX || self.bytes >= IMPORT_BATCH_BYTES;
         if is_full { self.send() } else { Ok(()) }
@@ -525,6 +538,7 @@ fn with_resume_hint(failure: CliFailure, done: &ImportCounts, line: Option<usize
         return failure;
     }
 
+    let what = if done.jobs_added > 0 { "pairs and jobs" } else { "pairs" };
     let go_on = line.map(|line| format!(", go on with --from-line {line}")).unwrap_or_default();
-    failure.append_message(&format!("{there} pairs are in{go_on}")).with_exit(CliExitCode::Unknown)
+    failure.append_message(&format!("{there} {what} are in{go_on}")).with_exit(CliExitCode::Unknown)
 }

@@ -143,7 +143,7 @@ impl ImportArgs {
         let format = ImportFormat::Jsonl;
         // The import itself meets any error of reading again.
         let (mut batches, _summary) =
-            self.read_in_batches(ImportInput { format, input, replaced: BTreeSet::new() });
+            self.read_in_batches(ImportInput { format, input, replaced: BTreeSet::new() }, false);
         let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
 
         while let Some(batch) = batches.recv().await {
@@ -180,12 +180,12 @@ impl ImportArgs {
             let ImportedPair { line, ref key, ref value, .. } = pair;
             progress.report_if_due(|| format!("checking {unit} {line}"));
             let job = jobs.read(&pair)?;
-            if line < self.from_line {
+            let queue = jobs::queue_with_key(key).map(|queue| [queue.name(), b"/"].concat());
+            if line < self.from_line && queue.is_none() {
                 return Ok(());
             }
 
             duplicates.check(format, &pair)?;
-            let queue = jobs::queue_with_key(key).map(|queue| [queue.name(), b"/"].concat());
             let name = queue.as_ref().unwrap_or(key);
             let may_write = rights.as_ref().is_none_or(|rights| rights.writable().any(|prefix| name.starts_with(prefix)));
             if !may_write {
