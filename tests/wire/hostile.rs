@@ -74,7 +74,10 @@ fn a_client_certificate_cannot_connect_as_a_peer_but_a_node_certificate_can_as_a
 #[test]
 fn a_peer_with_the_id_of_the_dialled_node_is_refused() {
     let world = ServerFixture::new(|_| {});
-    let end = world.refusal_reason(world.credentials_of("n2"), PEER_ALPN);
+    // The node reads the hello first, because a trial restore learns from it that its original runs.
+    let connection = world.connect_without_hello("n2", PEER_ALPN);
+    world.write_on_new_stream(&connection, &frame(HELLO, b"hi"));
+    let end = world.close_reason(&connection);
     assert!(is_close_reason(&end, "node 2 must not dial node 2"), "{end}");
 }
 
