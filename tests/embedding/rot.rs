@@ -164,6 +164,34 @@ fn a_claim_of_an_earlier_run_in_a_damaged_block_holds_up_no_write() {
 }
 
 #[test]
+fn a_salvage_names_a_queue_that_has_lost_jobs_and_all_its_other_jobs_run() {
+    use raftmap::restore::{AcceptLostWrites, Loss};
+
+    let value = |number| noise(PAIRS + number, 1_000);
+    let dir = create(|map| {
+        let queue = map.queue("jobs").with_ttl(Duration::from_secs(9_000));
+        (0..60).for_each(|number| queue.push(value(number)).unwrap());
+        std::mem::forget(queue.take().unwrap());
+    });
+    // A salvage would mend a single wrong byte.
+    for part in [100..116, 200..216, 300..316] {
+        rot(dir.path(), &value(30)[part], 0);
+    }
+
+    let (found, new) = (raftmap::restore::look(&[dir.path().into()]).unwrap(), tempfile::tempdir().unwrap());
+    assert!(found.losses().any(|loss| matches!(loss, Ok(Loss::Queue(name)) if name == "jobs")));
+    found.restore_alone(new.path(), AcceptLostWrites).unwrap();
+
+    let queue = open(new.path()).queue("jobs");
+    let waiting = queue.counts().unwrap().waiting;
+    let finished =
+        std::iter::from_fn(|| queue.take_timeout(Duration::ZERO).unwrap().map(|job| job.done().unwrap()))
+            .count();
+    assert!((40..60).contains(&finished) && finished as u64 == waiting, "{finished} of {waiting}");
+    assert_eq!(queue.counts().unwrap(), raftmap::queue::Counts::default());
+}
+
+#[test]
 fn an_open_is_refused_with_the_remedy_if_an_acknowledged_write_needs_the_damaged_block() {
     let dir = create(|_| {});
     let map = open(dir.path());

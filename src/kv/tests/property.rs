@@ -302,6 +302,39 @@ fn the_jobs_of_the_last_release_are_converted_in_order_and_in_bounded_entries() 
 }
 
 #[test]
+fn a_salvage_frees_each_lock_and_keeps_each_job_whatever_key_or_ttl_is_lost() {
+    let mut whole = Worker::with_jobs(2);
+    whole.perform(Action::Push { delay_ms: 9, priority: DEFAULT_PRIORITY, unix_ms: 0 });
+    whole.take();
+    let (lease, lock) = (LeaseTerms { id: 1, ttl_ms: 1_000, is_private: false }, LockKeys::of(b"l").prefix);
+    let acquire = Transaction::new().perform(
+        Action::Acquire { lease, permits: 1, if_taken: IfTaken::Wait },
+        lock.clone(),
+        Bytes::new(),
+    );
+    let session = whole.log.open_session(0, ALICE);
+    whole.log.apply(0, transact(session, (1, 1), acquire));
+
+    for Pair { key, .. } in whole.log.map.scan(&Scan::prefix(INTERNAL_PREFIX)).unwrap().pairs {
+        let is_value = matches!(QueueKeys::parse(&key), Some((_, QueuePart::Value(_))));
+        for (damage, lost) in
+            [(Transaction::new().delete(&key), is_value), (Transaction::new().keep(&key), false)]
+        {
+            let mut worker =
+                Worker { log: Log { map: whole.log.map.clone() }, now: 9, queue: whole.queue.clone() };
+            worker.log.apply(0, transact(session, (2, 2), damage));
+            worker.log.map.mend_leases_and_queues().unwrap();
+
+            let jobs = std::iter::repeat_with(|| worker.take())
+                .take_while(|took| matches!(took, Took::Job(_)))
+                .count();
+            assert_eq!(jobs, 3 - usize::from(lost), "{key:?}");
+            assert_eq!(worker.log.map.scan(&Scan::prefix(&lock)).unwrap().pairs, [], "{key:?}");
+        }
+    }
+}
+
+#[test]
 fn the_stored_keys_of_a_lease_a_waiter_and_a_job_match_their_golden_bytes() {
     let mut worker = Worker::with_jobs(2);
     worker.perform(Action::Push { delay_ms: 9, priority: 3, unix_ms: 7 });
