@@ -22,8 +22,11 @@ WORKERS, JOBS_EACH, JOB_BYTES = 8, 1000, 256
 COST_ROWS = (
     ("CPU time of a job with 1,000 idle workers on one connection, µs", "tasks:1000", "tasks:1", "one"),
     ("the same on 20 connections, µs", "guests:1000", "guests:1", "one"),
+    ("the same beside 9,000 running jobs, µs", "running", "plain", "none"),
     ("the same with a million jobs waiting, µs", "waiting", "plain", "none"),
     ("the same with an idle worker after a million jobs, µs", "finished", "tasks:1", "a new queue"),
+    ("CPU time of `counts()` at 200,000 jobs, µs", "counts:200000", "counts:100", "100 jobs"),
+    ("CPU time of a renewal of 10,000 running jobs, µs", "renewal:10000", "renewal:100", "100 jobs"),
 )
 
 
@@ -35,6 +38,19 @@ def raftmap_worker(data: str, barrier: Barrier) -> None:
     for _ in range(JOBS_EACH):
         with queue.take() as job:
             assert len(job.value) == JOB_BYTES
+    barrier.wait()
+
+
+def joining_worker(data: str, barrier: Barrier) -> None:
+    queue = raftmap.open(data, values="bytes").queue("jobs")
+    for _ in range(JOBS_EACH):
+        queue.push(os.urandom(JOB_BYTES))
+    barrier.wait()
+    job = queue.take()
+    for _ in range(JOBS_EACH - 1):
+        assert len(job.value) == JOB_BYTES
+        job = job.done_and_take() or queue.take()
+    job.done()
     barrier.wait()
 
 
@@ -127,6 +143,12 @@ def main() -> None:
     print_row(
         "jobs a second, eight Python workers on one path",
         lambda data: python_rate(raftmap_worker, data),
+        "sqlite3",
+        lambda data: python_rate(sqlite_worker, data),
+    )
+    print_row(
+        "the same with `done_and_take`",
+        lambda data: python_rate(joining_worker, data),
         "sqlite3",
         lambda data: python_rate(sqlite_worker, data),
     )

@@ -2,11 +2,12 @@
 //!
 //! - `queue-load rate SERVERS`: 64 tasks on eight clients each push a job, take one and finish it.
 //! - `queue-load wake SERVERS`: the time from a push to the return of another client's waiting take, and that of a put.
-//! - `queue-load plain|waiting|finished|tasks:N|guests:N DIR`: the CPU time of a job on a shared map, with that burden.
+//! - `queue-load plain|waiting|running|finished|tasks:N|guests:N DIR`: the CPU time of a job on a shared map, with that burden.
+//! - `queue-load counts:N|renewal:N DIR`: the CPU time of `counts()` beside N jobs, or of a renewal of N running ones.
 
 use std::time::{Duration, Instant};
 
-use raftmap::queue::Queue;
+use raftmap::queue::{Job, Queue};
 use raftmap::storage::random::SplitMix64;
 use raftmap::{Clerk, ConnectOptions, Node, OpenOptions, Transaction};
 use rustix::time::{ClockId, clock_gettime};
@@ -26,6 +27,8 @@ async fn main() -> Result<()> {
     let figures = match load.as_str() {
         "rate" => rate(place).await?,
         "wake" => wake(place).await?,
+        _ if let Some(jobs) = load.strip_prefix("counts:") => counts(jobs.parse()?, place).await?,
+        _ if let Some(jobs) = load.strip_prefix("renewal:") => renewal(jobs.parse()?, place).await?,
         burden => cost(burden, place).await?,
     };
     println!("{{{figures}}}");
@@ -102,25 +105,67 @@ async fn wake(servers: &str) -> Result<String> {
     Ok(format!(r#""wake_us":{wake},"put_us":{put}"#))
 }
 
-/// Pushes a million jobs.
-async fn fill(map: &Clerk, queue: &Queue, random: &mut SplitMix64) -> Result<()> {
-    for _ in 0..MILLION / 500 {
+async fn fill(map: &Clerk, queue: &Queue, jobs: usize, random: &mut SplitMix64) -> Result<()> {
+    for first in (0..jobs).step_by(500) {
         let push = |pushes: Transaction, _| pushes.push_job(queue, value(random));
-        map.apply((0..500).try_fold(Transaction::new(), push)?).await?;
+        map.apply((first..jobs.min(first + 500)).try_fold(Transaction::new(), push)?).await?;
     }
     Ok(())
+}
+
+/// Pushes and takes `jobs` jobs.
+async fn hold(map: &Clerk, queue: &Queue, jobs: usize) -> Result<Vec<Job>> {
+    fill(map, queue, jobs, &mut SplitMix64(2)).await?;
+    let takes = JoinSet::from_iter(
+        vec![queue.clone(); jobs].into_iter().map(|queue| async move { queue.take().await }),
+    );
+    Ok(takes.join_all().await.into_iter().collect::<raftmap::Result<_>>()?)
+}
+
+/// Waits for the merges of tables that the preparation has caused.
+async fn settle() {
+    let mut before = Duration::ZERO;
+    while cpu_time() - before > Duration::from_millis(20) {
+        before = cpu_time();
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}
+
+async fn counts(jobs: usize, dir: &str) -> Result<String> {
+    let map = Node::open(dir).await?;
+    let queue = map.queue("counts");
+    fill(&map, &queue, jobs, &mut SplitMix64(1)).await?;
+    settle().await;
+
+    let before = cpu_time();
+    for _ in 0..100 * SAMPLES {
+        queue.counts().await?;
+    }
+    Ok(format!(r#""cpu_us":{}"#, (cpu_time() - before).as_secs_f64() * 1e4 / SAMPLES as f64))
+}
+
+async fn renewal(jobs: usize, dir: &str) -> Result<String> {
+    let map = Node::open(dir).await?;
+    let _jobs = hold(&map, &map.queue("renewal").with_ttl(Duration::from_secs(1)), jobs).await?;
+    settle().await;
+
+    // A lease is renewed four times in its TTL.
+    let before = cpu_time();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    Ok(format!(r#""cpu_us":{}"#, (cpu_time() - before).as_micros() / 20))
 }
 
 async fn cost(burden: &str, dir: &str) -> Result<String> {
     let map = Node::open_with(dir, OpenOptions::new().shared()).await?;
     let (queue, mut random) = (map.queue("cost"), SplitMix64(1));
     let (sender, mut taken) = mpsc::unbounded_channel();
-    let mut guests = Vec::new();
+    let (mut guests, mut running) = (Vec::new(), Vec::new());
     match burden {
         "plain" => {}
-        "waiting" => fill(&map, &queue, &mut random).await?,
+        "waiting" => fill(&map, &queue, MILLION, &mut random).await?,
+        "running" => running.extend(hold(&map, &queue, 9_000).await?),
         "finished" => {
-            fill(&map, &queue, &mut random).await?;
+            fill(&map, &queue, MILLION, &mut random).await?;
             let finish = |queue: Queue| async move {
                 for _ in 0..MILLION / 250 {
                     queue.take().await?.done().await?;
@@ -144,17 +189,11 @@ async fn cost(burden: &str, dir: &str) -> Result<String> {
         }
     }
 
-    // Merges of tables that the preparation has caused are no cost of a later job.
-    let mut before = Duration::ZERO;
-    while cpu_time() - before > Duration::from_millis(20) {
-        before = cpu_time();
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
-
-    before = cpu_time();
+    settle().await;
+    let before = cpu_time();
     for _ in 0..SAMPLES {
         queue.push(value(&mut random)).await?;
-        if !matches!(burden, "plain" | "waiting") {
+        if !matches!(burden, "plain" | "waiting" | "running") {
             taken.recv().await;
         } else {
             queue.take().await?.done().await?;
