@@ -323,7 +323,9 @@ impl World {
             .disk
             .peek(&node.dir().join(boots::FILE_NAME))
             .and_then(|bytes| Some(u64::from_le_bytes(*bytes.first_chunk()?)));
-        if let (RecoveryOutcome::Intact, Some(count)) = (&found, count) {
+        if let (RecoveryOutcome::Intact, Some(count)) = (&found, count)
+            && disk.peek(&node.dir().join("NODE")).is_some()
+        {
             disk.put(&node.dir().join(boots::FILE_NAME), boots::encode(count, false, None));
         }
         self.nodes[node_index].directory_copies.clear();
