@@ -57,6 +57,13 @@ pub(super) fn init_logging(command: &CliSubcommand) {
         CliSubcommand::Bench(args) if args.embedded => LevelFilter::ERROR,
         _ => LevelFilter::WARN,
     });
+    // The workers of a torture run set thousands of jobs aside on purpose.
+    let default_targets = match command {
+        CliSubcommand::Torture(_) => {
+            default_targets.with_target("raftmap::clerk::lease::tenure", LevelFilter::ERROR)
+        }
+        _ => default_targets,
+    };
 
     let filter = std::env::var("RAFTMAP_LOG").ok().filter(|filter| !filter.trim().is_empty());
     let (targets, filter_error) = match filter.as_deref().map(parse_log_filter) {
