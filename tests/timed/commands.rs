@@ -76,6 +76,7 @@ fn a_node_stops_in_two_seconds_if_its_stderr_is_blocked_or_closed() {
         let _unread = (!is_closed).then_some(reader);
         let mut serve = cluster.serve_command(1);
         let mut node = serve.env("RAFTMAP_LOG", "trace").stderr(OwnedFd::from(stderr)).spawn().unwrap();
+        cluster.bootstrap();
         cluster.call(&["put", "color", "green"]).expect_code(0);
         assert!(Command::new("kill").arg(node.id().to_string()).status().unwrap().success());
         assert!(

@@ -28,10 +28,10 @@ fn a_blocking_map_renews_its_leases_between_calls() {
     assert_eq!(map.holder("job").unwrap().unwrap().version, lock.token());
 }
 
-/// The quorum is lost for longer than the lease. The holder cannot renew, and reports the loss in time. Nothing has expired
-/// when the others return. etcd#5571: a holder that waits for a notification.
+/// The quorum is lost for longer than the lease. The holder cannot renew, and reports the loss in time. Its lease has not
+/// expired when the others return, unlike a key's TTL. etcd#5571: a holder that waits for a notification.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_quorum_outage_expires_no_ttl_and_a_lock_holder_reports_the_loss_in_time() {
+async fn a_quorum_outage_expires_no_lease_and_a_lock_holder_reports_the_loss_in_time() {
     let (mut nodes, ttl) = (Nodes::start(3).await, Duration::from_secs(6));
     let map = Clerk::clone(&nodes[1]);
     let lock = map.lease(ttl).await.unwrap().lock("job").await.unwrap();
@@ -44,9 +44,9 @@ async fn a_quorum_outage_expires_no_ttl_and_a_lock_holder_reports_the_loss_in_ti
     for id in [2, 3] {
         nodes.spawn(id).await;
     }
-    // A leader that counted the outage would remove the key before this write.
+    // A leader that counted the outage would free the lock before this write.
     map.put("later", "").await.unwrap();
-    assert!(map.get("page").await.unwrap().is_some());
+    assert!(map.holder("job").await.unwrap().is_some() && map.get("page").await.unwrap().is_none());
 }
 
 /// Each attempt spoils its own commit. The last one must leave its commit enough time, or the outcome would be unknown.
