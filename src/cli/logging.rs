@@ -55,15 +55,10 @@ pub(super) fn init_logging(command: &CliSubcommand) {
         CliSubcommand::Serve(_) => LevelFilter::INFO,
         // The embedded nodes start on empty data directories, and start and stop one by one: each would warn about that.
         CliSubcommand::Bench(args) if args.embedded => LevelFilter::ERROR,
+        // Its clients fail jobs and calls on purpose, and would warn about each.
+        CliSubcommand::Torture(_) => LevelFilter::ERROR,
         _ => LevelFilter::WARN,
     });
-    // The workers of a torture run set thousands of jobs aside on purpose.
-    let default_targets = match command {
-        CliSubcommand::Torture(_) => {
-            default_targets.with_target("raftmap::clerk::lease::tenure", LevelFilter::ERROR)
-        }
-        _ => default_targets,
-    };
 
     let filter = std::env::var("RAFTMAP_LOG").ok().filter(|filter| !filter.trim().is_empty());
     let (targets, filter_error) = match filter.as_deref().map(parse_log_filter) {
