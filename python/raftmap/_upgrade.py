@@ -5,6 +5,7 @@ One process moves the keys, once, and the others wait for it. The hidden key `la
 
 import math
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 
 import raftmap
 
@@ -112,7 +113,9 @@ class Upgrade:
                     except raftmap.TooLarge as error:
                         log.warning("the upgrade has dropped an entry at the limit of a value: %s", error)
             old.delete_many(moved)
-        store([("layout", _MOVED, None)])
+        # Without this record, the next process only looks for old keys again.
+        with suppress(raftmap.Full):
+            store([("layout", _MOVED, None)])
 
 
 def _is_moved(hidden: Bytes) -> bool:
