@@ -45,6 +45,8 @@ pub(super) struct ImportedJob {
     import: JobImport,
     reason: Bytes,
     value: Bytes,
+    /// Whether release 0.9.0 has exported the job.
+    is_old: bool,
 }
 
 /// Puts jobs together from the pairs of a file. The pairs that describe a job precede its value.
@@ -154,6 +156,7 @@ impl JobReader {
             import,
             reason,
             value: Bytes::copy_from_slice(&pair.value),
+            is_old: OldQueuePart::parse(&pair.key).is_some(),
         }))
     }
 
@@ -242,6 +245,12 @@ pub(super) async fn put_jobs(
     }
 
     for mut rest in jobs.chunk_by(|one, next| one.queue == next.queue) {
+        // These flags are for a map with a past, and no map knows which queues it used before its upgrade.
+        if choice.is_none() && if_present != IfPresent::RefuseOldCopy && rest[0].is_old {
+            done.jobs_left_out += rest.len() as u64;
+            continue;
+        }
+
         let failure = |job: &ImportedJob, error| BatchFailure { line: job.line, error };
         let limits = clerk.limits().await.map_err(|error| failure(&rest[0], PairError::Call(error)))?;
         while let Some(first) = rest.first() {

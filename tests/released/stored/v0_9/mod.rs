@@ -88,6 +88,23 @@ async fn the_released_export_file_is_imported_with_its_ttls_and_jobs() {
     }
 }
 
+#[test]
+fn recovering_keys_from_the_released_export_brings_back_no_job() {
+    let folder = v0_9::unpack();
+    let dir = folder.path().join("map");
+    drop(open_private_map(&dir, OpenOptions::new()));
+
+    let export = folder.path().join(EXPORT);
+    let output =
+        support::run(&["import", export.to_str().unwrap(), "--if-absent", "--dir", dir.to_str().unwrap()])
+            .expect_code(0);
+    assert!(
+        output.stdout_text().contains(", 0 jobs added") && output.stderr.contains("left out"),
+        "{}",
+        output.stderr
+    );
+}
+
 /// Members whose snapshots end at different entries agree only if each old entry removes the keys that it removed then.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_released_cancellation_keeps_its_number_and_each_short_tick_removes_the_same_keys() {
