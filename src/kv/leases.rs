@@ -352,7 +352,8 @@ impl TransactionOverlay<'_> {
 impl PairStore {
     /// Returns the number of claimed keys whose TTLs have ended by `through`.
     pub(super) fn count_overdue_claims(&self, through: LogTime) -> ReadResult<usize> {
-        let (pairs, claims) = (Self { hidden: None, ..self.clone() }, InternalSpace::Leases.key(&[CLAIM]));
+        let pairs = Self { hidden: None, ..self.clone() };
+        let claims = InternalSpace::Leases.key(&[CLAIM]);
         let mut listed = Vec::new();
         pairs.for_each_key(&Keys::Prefix(claims.clone()), None, |listing, version| {
             listed.extend(listing.get(claims.len() + size_of::<u64>()..).map(|key| (key.to_vec(), version)));

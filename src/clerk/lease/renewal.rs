@@ -151,7 +151,8 @@ impl Tenure {
         let unreleased = self.lock().unreleased.clone();
         let mut releases = JoinSet::new();
         for (property, ending, reason) in unreleased {
-            let (tenure, clerk) = (self.clone(), clerk.clone());
+            let tenure = self.clone();
+            let clerk = clerk.clone();
             releases.spawn(async move {
                 tenure.release(&clerk, &property, ending, reason).await.map(|_| property.token)
             });

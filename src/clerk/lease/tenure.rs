@@ -188,7 +188,8 @@ impl Tenure {
             }
         };
         if let (Transacted::Done { number: 1.., .. }, Some((queue, _))) = (transacted, &property.job) {
-            let (queue, reason) = (queue.name().escape_ascii(), String::from_utf8_lossy(&reason));
+            let queue = queue.name().escape_ascii();
+            let reason = String::from_utf8_lossy(&reason);
             tracing::warn!(%queue, ?ending, ?reason, "a job has failed for good, and was set aside");
         }
         Ok(transacted)

@@ -68,7 +68,8 @@ fn add_random_step(steps: Transaction, rng: &mut SplitMix64, model: &Model) -> T
         12 if model.property.jobs.len() < 12 => {
             let (source, position, is_forced) =
                 (rng.below(2), rng.below(model.index / 20 + 2), rng.below(2) == 0);
-            let (delay_ms, reason_bytes) = ((rng.below(4) > 0).then_some(delay_ms), value.len() as u16 / 2);
+            let delay_ms = (rng.below(4) > 0).then_some(delay_ms);
+            let reason_bytes = value.len() as u16 / 2;
             let import = JobImport {
                 source,
                 position,
@@ -306,7 +307,8 @@ fn a_salvage_frees_each_lock_and_keeps_each_job_whatever_key_or_ttl_is_lost() {
     let mut whole = Worker::with_jobs(2);
     whole.perform(Action::Push { delay_ms: 9, priority: DEFAULT_PRIORITY, unix_ms: 0 });
     whole.take();
-    let (lease, lock) = (LeaseTerms { id: 1, ttl_ms: 1_000, is_private: false }, LockKeys::of(b"l").prefix);
+    let lease = LeaseTerms { id: 1, ttl_ms: 1_000, is_private: false };
+    let lock = LockKeys::of(b"l").prefix;
     let acquire = Transaction::new().perform(
         Action::Acquire { lease, permits: 1, if_taken: IfTaken::Wait },
         lock.clone(),
