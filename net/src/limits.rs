@@ -14,8 +14,7 @@ use raftmap_process::error::{apply, debug_with_message};
 /// The transport's limits; sizes are in bytes. [`TransportLimits::default`] suits three to seven nodes on a local network.
 #[derive(Clone, Debug)]
 pub struct TransportLimits {
-    /// The timeout for the TLS handshake. The exchange of hellos, which follows the handshake, gets the same time
-    /// again. A node with few handshakes in progress gives an incoming one four times as long.
+    /// The usual timeout for the TLS handshake. See also [`patient_handshake`](Self::patient_handshake).
     pub handshake: Duration,
     /// Idle timeout: a connection that receives nothing for this long is closed. Must exceed `keep_alive`.
     pub idle: Duration,
@@ -106,6 +105,17 @@ impl Default for TransportLimits {
             snapshot_stall: Duration::from_secs(10),
             snapshot_verdict: Duration::from_secs(3600),
         }
+    }
+}
+
+/// The length of [`TransportLimits::patient_handshake`], in usual timeouts.
+const PATIENT_HANDSHAKE_FACTOR: u32 = 4;
+
+impl TransportLimits {
+    /// Returns the timeout that suits a distant or overloaded machine. It applies to an incoming handshake on a node
+    /// without load, to every third dial of a peer, and to the hellos of peers, who have proved their identity by then.
+    pub fn patient_handshake(&self) -> Duration {
+        self.handshake.saturating_mul(PATIENT_HANDSHAKE_FACTOR)
     }
 }
 

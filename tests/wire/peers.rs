@@ -258,3 +258,22 @@ fn has_kernel_dropped_datagrams(port: u16) -> bool {
     let own = format!("{:08X}:{port:04X}", u32::from_ne_bytes([127, 0, 0, 1]));
     sockets.lines().any(|line| line.contains(&own) && line.split_whitespace().last() != Some("0"))
 }
+
+#[test]
+fn peers_connect_although_each_handshake_outlasts_the_usual_timeout() {
+    let (runtime, authority) = (runtime(), Authority::new().unwrap());
+    let start = |id| {
+        let mut plan = TransportPlan::new(node_identity(&authority, id), free_address(), &[]);
+        plan.limits.handshake = Duration::from_millis(300);
+        plan.start(&runtime)
+    };
+    let (one, two) = (start(1), start(2));
+    let relay = runtime.block_on(relay::Relay::bind(free_address(), two.addr, 1)).unwrap();
+    relay.set_faults_from_target(relay::LinkFaults {
+        delay: Duration::from_millis(320),
+        ..Default::default()
+    });
+
+    one.peers.set([(2, vec![relay.address().to_string().into()])].into());
+    assert_eq!(one.expect_connected().0, 2);
+}

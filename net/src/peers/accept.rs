@@ -37,9 +37,6 @@ use crate::tls::{self, Alpn};
 /// A node is under load when fewer than this many quarters of its slots for handshakes are free. With 64 slots, that is
 /// when more than 16 are taken.
 const CALM_FREE_SLOTS_QUARTERS: usize = 3;
-/// A handshake that begins on a node without load gets this many times the timeout, which a distant client needs. A
-/// flood can hold only a quarter of the slots for so long.
-const CALM_HANDSHAKE_TIMEOUT_FACTOR: u32 = 4;
 
 /// Returns the task that accepts connections until the transport stops. If the endpoint or the runtime ends earlier,
 /// the task reports the transport as dead.
@@ -144,8 +141,10 @@ async fn complete_handshake(shared: &PeerTransportState, incoming: Incoming) -> 
     // `accept_with` itself can fail, on an invalid first packet.
     let handshake = async { incoming.accept_with(config)?.await };
 
-    let factor = if is_under_load(shared) { 1 } else { CALM_HANDSHAKE_TIMEOUT_FACTOR };
-    match tokio::time::timeout(shared.limits.handshake.saturating_mul(factor), handshake).await {
+    // A flood can hold only a quarter of the slots for the longer time.
+    let limit =
+        if is_under_load(shared) { shared.limits.handshake } else { shared.limits.patient_handshake() };
+    match tokio::time::timeout(limit, handshake).await {
         Ok(Ok(connection)) => Some(connection),
         Ok(Err(error)) => {
             shared.counters.refused.increment();
@@ -222,7 +221,7 @@ async fn admit_peer(
 
     quic::widen_windows_for_peer(&connection);
     let greeting = greet::greet_as_acceptor(shared, node, connection.clone(), presented);
-    match greet::greet_peer(shared.limits.handshake, connection.clone(), greeting).await {
+    match greet::greet_peer(shared.limits.patient_handshake(), connection.clone(), greeting).await {
         Ok(established) => shared.hand_to_link(node, established),
         Err(error) => {
             count_greet_error(shared, &error);

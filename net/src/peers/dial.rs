@@ -132,33 +132,28 @@ fn advice_for_refusal(refusal: &AdmitError) -> &'static str {
 pub(super) const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 /// The most socket addresses that are tried for one host name.
 const RESOLVED_ADDRESSES_MAX: usize = 8;
-/// One round in this many also tries a new source port.
-const ROUNDS_PER_NEW_PORT: u32 = 3;
 
-/// The ports from which a round dials.
+/// How one round dials.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum SourcePorts {
-    Listening,
-    /// The listening port, and a new port for each socket address that is silent.
-    ListeningOrNew,
+enum Round {
+    /// From the listening port, with the usual timeout, which soon finds a node that has just started.
+    Quick,
+    /// With the longer timeout that an overloaded machine needs.
+    Patient,
+    /// As `Quick`, and from a new port for each socket address that is silent.
+    WithNewPort,
 }
 
-/// Counts the rounds of one loop.
-#[derive(Default)]
-struct Rounds(u32);
-
-impl Rounds {
-    /// Begins a round, and returns its ports. No NAT lies before a node that listens on loopback.
-    fn begin(&mut self, shared: &PeerTransportState) -> SourcePorts {
-        self.0 = (self.0 + 1) % ROUNDS_PER_NEW_PORT;
-        if self.0 == 0 && !shared.local { SourcePorts::ListeningOrNew } else { SourcePorts::Listening }
-    }
+/// Returns the rounds of one loop, without end. No NAT lies before a node that listens on loopback.
+fn rounds(shared: &PeerTransportState) -> impl Iterator<Item = Round> + use<> {
+    let second = if shared.local { Round::Quick } else { Round::WithNewPort };
+    [Round::Quick, second, Round::Patient].into_iter().cycle()
 }
 
 /// Dials an address whose node id is unknown, until the transport stops. A round is skipped if a peer is connected and the
 /// handler asks for no more peers.
 pub(super) async fn discover_peer_at(shared: Arc<PeerTransportState>, address: Arc<str>) {
-    let mut rounds = Rounds::default();
+    let mut rounds = rounds(&shared);
     while !shared.tasks.is_stopping() {
         tokio::select! {
             () = tokio::time::sleep(DISCOVERY_INTERVAL) => {}
@@ -170,8 +165,8 @@ pub(super) async fn discover_peer_at(shared: Arc<PeerTransportState>, address: A
             continue;
         }
 
-        let ports = rounds.begin(&shared);
-        let dialled = dial_any(&shared, None, std::slice::from_ref(&address), ports).await;
+        let round = rounds.next().unwrap_or(Round::Quick);
+        let dialled = dial_any(&shared, None, std::slice::from_ref(&address), round).await;
         if let Ok((node, established)) = dialled {
             shared.hand_to_link(node, established);
         }
@@ -191,8 +186,7 @@ pub(super) async fn dial_while_in_doubt(shared: &Arc<PeerTransportState>, link: 
         }
 
         let addresses = link.addresses();
-        let ports = SourcePorts::Listening;
-        match dial_any(shared, Some(link.peer), &addresses, ports).await {
+        match dial_any(shared, Some(link.peer), &addresses, Round::Quick).await {
             Ok((node, established)) => shared.hand_to_link(node, established),
             Err(failure) => {
                 tracing::debug!(peer = link.peer, failure, "no other process of the peer was found")
@@ -209,14 +203,14 @@ pub(super) async fn dial_until_connected(
     pauses: &mut DialBackoff,
 ) -> EstablishedPeerConnection {
     let mut has_failed = false;
-    let mut rounds = Rounds::default();
+    let mut rounds = rounds(shared);
     loop {
         let longest = longest_pause(shared, link.peer, has_failed);
         let pause = pauses.next(shared.handler.seeks_peers()).min(longest);
         tokio::time::sleep(pause).await;
 
-        let ports = rounds.begin(shared);
-        match dial_any(shared, Some(link.peer), addresses, ports).await {
+        let round = rounds.next().unwrap_or(Round::Quick);
+        match dial_any(shared, Some(link.peer), addresses, round).await {
             Ok((_, established)) => return established,
             // The caller also waits for the shutdown, and drops this future.
             Err(_) if shared.tasks.is_stopping() => std::future::pending().await,
@@ -238,7 +232,7 @@ async fn dial_any(
     shared: &Arc<PeerTransportState>,
     peer: Option<u64>,
     addresses: &[Arc<str>],
-    ports: SourcePorts,
+    round: Round,
 ) -> Result<(u64, EstablishedPeerConnection), String> {
     let mut tried = Vec::new();
     let mut failures = Vec::new();
@@ -260,7 +254,7 @@ async fn dial_any(
             }
             tried.push(addr);
 
-            match dial(shared, peer, address, addr, ports).await {
+            match dial(shared, peer, address, addr, round).await {
                 Ok(established) => return Ok(established),
                 Err(error) => {
                     record_failure(shared, peer, addr, &error);
@@ -313,21 +307,21 @@ async fn dial(
     peer: Option<u64>,
     address: &str,
     addr: SocketAddr,
-    ports: SourcePorts,
+    round: Round,
 ) -> Result<(u64, EstablishedPeerConnection), DialError> {
     shared.identity.check_address_allowed(addr)?;
 
     // Note the certificate before the handshake begins, so that the link notices a concurrent renewal.
     let presented = shared.trust.own_certificate();
-    let connection = match perform_handshake(shared, &shared.endpoint, addr).await {
-        Err(silence @ DialError::Timeout(_)) if ports == SourcePorts::ListeningOrNew => {
+    let connection = match perform_handshake(shared, &shared.endpoint, addr, round).await {
+        Err(silence @ DialError::Timeout(_)) if round == Round::WithNewPort => {
             let Some(new_port) = find_answered_port(shared, addr).await else { return Err(silence) };
             perform_handshake_from_either_port(shared, new_port, addr).await?
         }
         connected => connected?,
     };
     let node = identify_node(shared, peer, address, &connection).await?;
-    let limit = shared.limits.handshake;
+    let limit = shared.limits.patient_handshake();
 
     // Discovery needs no second connection to a node. If the handler wants to see that node's hello, exchange hellos
     // for that purpose alone, and then close the connection.
@@ -366,7 +360,7 @@ async fn find_answered_port(shared: &PeerTransportState, addr: SocketAddr) -> Op
     let new_port =
         endpoint::open_quic_endpoint(bound, &shared.identity, None, &shared.limits, &shared.tasks).ok()?;
 
-    let connection = perform_handshake(shared, &new_port, addr).await.ok()?;
+    let connection = perform_handshake(shared, &new_port, addr, Round::Quick).await.ok()?;
     stream::close(&connection, CloseCode::Done, "only a test of the way");
     Some(new_port)
 }
@@ -378,8 +372,8 @@ async fn perform_handshake_from_either_port(
     new_port: Endpoint,
     addr: SocketAddr,
 ) -> Result<Connection, DialError> {
-    let connection = match perform_handshake(shared, &shared.endpoint, addr).await {
-        Err(DialError::Timeout(_)) => perform_handshake(shared, &new_port, addr).await?,
+    let connection = match perform_handshake(shared, &shared.endpoint, addr, Round::Quick).await {
+        Err(DialError::Timeout(_)) => perform_handshake(shared, &new_port, addr, Round::Quick).await?,
         answered => return answered,
     };
     tracing::info!(
@@ -406,11 +400,13 @@ async fn perform_handshake(
     shared: &PeerTransportState,
     source: &Endpoint,
     addr: SocketAddr,
+    round: Round,
 ) -> Result<Connection, DialError> {
     let config = lock(&shared.dial_config).clone();
     let connecting = source.connect_with(config, addr, SERVER_NAME)?;
 
-    let limit = shared.limits.handshake;
+    let limit =
+        if round == Round::Patient { shared.limits.patient_handshake() } else { shared.limits.handshake };
     let handshake = tokio::time::timeout(limit, connecting).await.map_err(|_| DialError::Timeout(limit))?;
 
     handshake.map_err(|error| match tls::foreign_cluster_error(&error, &shared.identity) {

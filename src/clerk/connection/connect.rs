@@ -92,7 +92,7 @@ impl Clerk {
     /// ```
     ///
     /// A node allows 2 s for a client's handshake, which is enough for a round trip of about a second. While many
-    /// clients connect at once, it allows only 500 ms, as it does for members.
+    /// clients connect at once, it allows only 500 ms.
     ///
     /// # Errors
     /// The list of servers is empty, or the identity cannot be used: see [`ConnectError`]. Nothing was sent.
