@@ -81,7 +81,7 @@ pub use self::{
     peers::{
         BoundPort, PeerConfig, PeerHandler, PeerProcess, PeerTransport, RenewError, SnapshotAccept,
         SnapshotBody, SnapshotOffer, SnapshotReport, SnapshotSendError, SnapshotWriter, TrafficClass,
-        TransportEvent,
+        TransportEvent, backoff::Backoff,
     },
     queue::PACK_BYTES_MAX,
     server::{ClientService, ClientSession, ReplySender},

@@ -92,12 +92,13 @@ impl DialBackoff {
         if is_first_round && (self.dials_first || seeks_peers) {
             return Duration::ZERO;
         }
-        self.backoff.next()
+        self.backoff.next_pause()
     }
 }
 
 /// Capped exponential backoff. Jitter picks from the upper half of each wait, so that nodes do not dial in lockstep.
-struct Backoff {
+#[derive(Debug)]
+pub struct Backoff {
     /// The first pause and the longest pause, before jitter.
     range: RangeInclusive<Duration>,
     /// The next pause, before jitter.
@@ -105,7 +106,8 @@ struct Backoff {
 }
 
 impl Backoff {
-    fn new(range: RangeInclusive<Duration>) -> Self {
+    /// Creates a backoff from its first and its longest pause.
+    pub fn new(range: RangeInclusive<Duration>) -> Self {
         Backoff { next: *range.start(), range }
     }
 
@@ -114,7 +116,7 @@ impl Backoff {
     }
 
     /// Returns the next pause, and doubles the pause that will follow it.
-    fn next(&mut self) -> Duration {
+    pub fn next_pause(&mut self) -> Duration {
         let full = self.next;
         self.next = full.saturating_mul(2).min(*self.range.end());
 
@@ -134,10 +136,10 @@ mod tests {
         let ms = Duration::from_millis;
         let mut backoff = Backoff::new(ms(50)..=ms(500));
         for full in [50, 100, 200, 400, 500, 500] {
-            let wait = backoff.next();
+            let wait = backoff.next_pause();
             assert!(wait >= ms(full) / 2 && wait <= ms(full), "{wait:?} for {full}");
         }
         backoff.reset();
-        assert!(backoff.next() <= ms(50));
+        assert!(backoff.next_pause() <= ms(50));
     }
 }

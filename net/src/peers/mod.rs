@@ -39,7 +39,7 @@
 //! stream is read only while its unprocessed frames fit its limit.
 
 mod accept;
-mod backoff;
+pub(crate) mod backoff;
 mod dial;
 mod failures;
 mod greet;

@@ -8,6 +8,7 @@
 //! | `link`    | opens connections, and gives remote and local servers one interface  |
 //! | `names`   | reaches a server at whichever address of its host name answers       |
 //! | `pool`    | lets several clients share one QUIC connection                       |
+//! | `redials` | pauses before an address that has failed is dialled again            |
 //! | `direct`  | sends requests to one fixed server, bypassing the state machine      |
 //! | `inline`  | lets a blocking caller run a private map's replica on its own thread |
 //! | `shelf`   | lets callers read the in-process node's map on their own threads     |
@@ -24,6 +25,7 @@ pub(super) mod kept_list;
 pub(crate) mod link;
 pub(crate) mod names;
 pub(super) mod pool;
+mod redials;
 pub(crate) mod shelf;
 pub(crate) mod shortcuts;
 pub(crate) mod view;

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use raftmap_net::{ClientConnection, ClientEndpoint, NodeConnectError, ReplyHandler, SendError};
 
 use super::link::{ConnectionListener, SendOutcome};
+use super::redials::Redials;
 use crate::clerk::machine::ServerClusterInfo;
 use crate::clerk::machine::servers::{ConnectFailure, ConnectFailureKind};
 use crate::wire::client::{
@@ -56,6 +57,7 @@ pub(in crate::clerk) struct ConnectionPool {
     open: Mutex<BTreeMap<SocketAddr, Vec<Weak<SharedConnection>>>>,
     /// For each address, the latest group that waits for a connection.
     dial_groups: Mutex<BTreeMap<SocketAddr, Weak<DialGroup>>>,
+    redials: Mutex<Redials>,
     has_logged_other_protocol: AtomicBool,
 }
 
@@ -73,6 +75,11 @@ impl ConnectionPool {
             return Ok(slot);
         }
 
+        let not_before = lock(&self.redials).not_before(address);
+        if let Some(not_before) = not_before {
+            tokio::time::sleep_until(not_before).await;
+        }
+
         // Wait for the clients that are ahead in the group. One of them may open a connection with a free slot.
         let group = self.dial_group_for(address);
         let locked = tokio::time::timeout(timeout, group.lock()).await;
@@ -83,7 +90,8 @@ impl ConnectionPool {
         // Dial, holding the group's lock.
         let _dial_guard = locked.map_err(|_| NodeConnectError::Timeout { addr: address, timeout })?;
         let dialled = SharedConnection::dial(endpoint, address, timeout).await;
-        let shared = Arc::new(dialled.inspect_err(|failure| self.log_other_protocol(failure))?);
+        let shared = Arc::new(dialled.inspect_err(|failure| self.record_failure(address, failure))?);
+        lock(&self.redials).record_success(address);
 
         // Take a slot before publishing the connection, or other clients could take them all.
         let slot = shared.take_slot(listener);
@@ -94,8 +102,14 @@ impl ConnectionPool {
         })
     }
 
-    /// Logs the first refusal for another protocol. A watch or a wait for a lock may retry without end, and report nothing.
-    fn log_other_protocol(&self, ConnectFailure { why, .. }: &ConnectFailure) {
+    /// Records that a dial of `address` has failed.
+    fn record_failure(&self, address: SocketAddr, ConnectFailure { why, cause }: &ConnectFailure) {
+        // A client whose identity is refused gives up, or tries new files at once.
+        if matches!(cause, ConnectFailureKind::Silence | ConnectFailureKind::Refusal) {
+            lock(&self.redials).record_failure(tokio::time::Instant::now(), address);
+        }
+
+        // A watch or a wait for a lock may retry without end, and report nothing.
         if why.contains(OTHER_PROTOCOL) && !self.has_logged_other_protocol.swap(true, Ordering::Relaxed) {
             tracing::warn!(why, "no connection to a node");
         }

@@ -49,11 +49,15 @@ const REQUEST_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// How long redirects to a silent or unreachable server are ignored, unless it responds meanwhile.
 const SERVER_SUSPECT_DURATION: Duration = Duration::from_millis(1_000);
 
-/// The first handshake timeout. Each failure doubles it, because on a slow path or a busy machine a fixed timeout would
+/// The first handshake timeout. Each failure multiplies it, because on a slow path or a busy machine a fixed timeout would
 /// fail every attempt.
 const HANDSHAKE_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
-/// The limit up to which failures double the handshake timeout.
+/// The factor for each failure. The second attempt gets as long as a server allows, so that a distant client needs no
+/// third, and meets its first deadline.
+const HANDSHAKE_TIMEOUT_GROWTH: u32 = 4;
+
+/// The limit up to which failures raise the handshake timeout.
 const HANDSHAKE_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 
 /// How long redirects must keep leading to a server that does not lead before they count as a loop. A shorter time

@@ -12,8 +12,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::{
-    ConnectFailure, ConnectFailureKind, FailedAttempt, HANDSHAKE_TIMEOUT_MAX, HANDSHAKE_TIMEOUT_MIN,
-    KnownServer, LinkState, ServerAddress, ServerId, ServerList,
+    ConnectFailure, ConnectFailureKind, FailedAttempt, HANDSHAKE_TIMEOUT_GROWTH, HANDSHAKE_TIMEOUT_MAX,
+    HANDSHAKE_TIMEOUT_MIN, KnownServer, LinkState, ServerAddress, ServerId, ServerList,
 };
 
 /// The pause before a server is dialed again, after its connection has ended or could not be made.
@@ -42,7 +42,8 @@ impl ServerList {
     pub fn record_connect_failure(&mut self, now: Duration, server: ServerId, why: ConnectFailure) {
         if let Some(known) = self.list.get_mut(server.0) {
             known.failed_attempt = Some(FailedAttempt { at: now, failure: why });
-            known.handshake_timeout = (known.handshake_timeout * 2).min(HANDSHAKE_TIMEOUT_MAX);
+            known.handshake_timeout =
+                (known.handshake_timeout * HANDSHAKE_TIMEOUT_GROWTH).min(HANDSHAKE_TIMEOUT_MAX);
         }
         self.mark_disconnected(now, server);
     }
