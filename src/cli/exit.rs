@@ -77,7 +77,7 @@ pub(crate) struct CliFailure {
 /// type, because an error may arrive wrapped in another.
 const ERROR_MESSAGE_HINTS: [(&str, &str); 5] = [
     ("no answer within ", "`raftmap status` shows which nodes answer, and what they wait for"),
-    ("no space left for the log", "`raftmap status` shows which members have a full disk"),
+    ("no space left for the log", "`raftmap status` shows which nodes are short of disk space"),
     ("set by the size of the disk", DISK_QUOTA_HINT),
     ("too small for another copy of the map", DISK_QUOTA_HINT),
     ("certificate does not allow", "so does `raftmap cert show`"),
@@ -212,6 +212,13 @@ mod tests {
             let message = messages.lines().find(|message| message.contains(phrase)).expect(phrase);
             assert!(with_error_hint(message.into()).contains(hint));
         }
+    }
+
+    /// A single node refuses writes while `status` says only that it is short of disk space.
+    #[test]
+    fn the_hint_for_a_lack_of_space_promises_no_full_disk() {
+        let message = with_error_hint(raftmap::Error::NoSpace.to_string());
+        assert!(message.ends_with("are short of disk space)"), "{message}");
     }
 
     #[test]

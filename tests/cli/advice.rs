@@ -77,7 +77,7 @@ fn a_seen_version_beyond_the_end_of_the_log_is_refused() {
     let map = Map::open_with(dir.path(), OpenOptions::new().shared()).unwrap();
     let version = map.put("color", "green").unwrap();
 
-    for reads in ["own", "within=1s", "newest"] {
+    for reads in ["own", "within=1s", "newest", "any"] {
         let get =
             |key, seen: u64| call(dir.path(), &["get", key, "--reads", reads, "--seen", &seen.to_string()]);
         let refused = get("color", version + 1_000).expect_code(2);

@@ -282,7 +282,7 @@ pub(crate) struct GetArgs {
     /// (same as --stale)
     #[arg(long, default_value = "newest", value_parser = parse_read_consistency, conflicts_with = "stale")]
     reads: Reads,
-    /// A version printed by an earlier command; --reads own reads nothing older, and exits with 2 if the map never had it
+    /// A version printed by an earlier command: read nothing older, and exit with 2 if the map never had it
     #[arg(long, value_name = "VERSION", default_value_t = 0, hide_default_value = true)]
     seen: u64,
     #[command(flatten)]
@@ -306,7 +306,11 @@ fn parse_read_consistency(text: &str) -> Result<Reads, String> {
 impl GetArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let mut key = key_bytes(self.key);
-        let reads = if self.stale { Reads::Any } else { self.reads };
+        let mut reads = if self.stale { Reads::Any } else { self.reads };
+        if reads == Reads::Any && self.seen > 0 {
+            // This needs no leader either, if the nearest node has that version.
+            reads = Reads::Own;
+        }
 
         let wanted = key.clone();
         let found = call_once(&self.cluster, MapUse::Read, |clerk| async move {

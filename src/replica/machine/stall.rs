@@ -233,10 +233,8 @@ impl Replica {
 
         let seconds = RAFT_TICK.saturating_mul(self.stall_watch.waited_ticks).as_secs();
         let applied = self.map.applied_index();
-        let committed = self.raft.commit_index();
-        Some(format!(
-            "this node has applied no entry for {seconds} s, and is at {applied} of {committed}: {why}"
-        ))
+        // A follower that takes no entries learns no commit index either, so it cannot say how far it is behind.
+        Some(format!("this node has applied no entry for {seconds} s, since index {applied}: {why}"))
     }
 
     /// Returns the name and value of each cause's gauge. The value is 1 for the current cause, and 0 for the others.

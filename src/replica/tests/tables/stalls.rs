@@ -66,7 +66,7 @@ fn a_member_whose_read_hangs_says_so_only_after_a_while() {
     cluster.cluster.run_ticks(STALL_TICKS - 10);
     assert_eq!(cluster.cluster.stall(0), (None, Vec::new()));
     cluster.cluster.run_ticks(20);
-    cluster.assert_stalled(0, "disk", "applied no entry for 5 s");
+    cluster.assert_stalled(0, "disk", "applied no entry for 5 s, since index");
 
     cluster.run_job(0, hanging);
     cluster.cluster.run_ticks(1);
