@@ -1,6 +1,6 @@
 //! Checks the catalogue of faults, `tests/FAULTS.md`.
 //!
-//! The catalogue has three sections of tables: known bugs, untested cases and tested cases. Each row begins with the id of
+//! The catalogue has four sections of tables: known bugs, limits, untested cases and tested cases. Each row begins with the id of
 //! its case, such as `P12`. The tests that a row names must exist, and the summary must have the right counts. A line that
 //! looks like a part of a table and cannot be read is an error, so that no row escapes these checks.
 
@@ -17,6 +17,7 @@ const PARTLY: &str = "partly";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Section {
     Bugs,
+    Limits,
     Untested,
     Tested,
 }
@@ -26,6 +27,7 @@ impl Section {
     fn with_title(title: &str) -> Option<Self> {
         match title {
             "Known bugs" => Some(Self::Bugs),
+            "Limits" => Some(Self::Limits),
             "Untested cases" => Some(Self::Untested),
             "Tested cases" => Some(Self::Tested),
             _ => None,
@@ -36,6 +38,7 @@ impl Section {
     fn table_head(self) -> [&'static str; 2] {
         match self {
             Self::Bugs => ["| case | what happens |", "|---|---|"],
+            Self::Limits => ["| case | the limit, and why no default prevents it |", "|---|---|"],
             Self::Untested => ["| case | what is not tested |", "|---|---|"],
             Self::Tested => ["| case | what must hold | tests | status |", "|---|---|---|---|"],
         }
@@ -73,6 +76,10 @@ pub(crate) fn find_catalogue_errors(catalogue: &str, text: impl Fn(&str) -> Opti
             wrong.push(format!("{case}: {error}"));
         }
 
+        if row.section == Section::Limits && !row.words.contains("](../docs/") {
+            wrong.push(format!("{case}: no link to the page of the manual that states the limit"));
+        }
+
         let in_words = row.words.split('`').skip(1).step_by(2).filter(|span| is_source_path(span));
         for test in row.tests.iter().copied().chain(in_words) {
             if !test_or_file_exists(test, &text) {
@@ -103,7 +110,7 @@ fn parse_rows<'a>(catalogue: &'a str, wrong: &mut Vec<String>) -> Vec<Row<'a>> {
         lines_of_table += 1;
 
         let Some(section) = section else {
-            wrong.push(format!("line {number}: a table outside the three sections"));
+            wrong.push(format!("line {number}: a table outside the four sections"));
             continue;
         };
         if let Some(expected) = section.table_head().get(position) {
@@ -128,7 +135,7 @@ fn parse_row(section: Section, line: &str) -> Option<Row<'_>> {
     }
 
     let row = match section {
-        Section::Bugs | Section::Untested => {
+        Section::Bugs | Section::Limits | Section::Untested => {
             let [cases, words] = cells[..] else { return None };
             Row { section, cases: cases.split(", ").collect(), words, tests: Vec::new(), status: "" }
         }
@@ -160,9 +167,10 @@ fn find_wrong_counts(catalogue: &str, rows: &[Row<'_>]) -> Vec<String> {
     let for_root = count_with(AUTOMATED_FOR_ROOT);
     let automated = count_with(AUTOMATED) + for_root;
     let summary = format!(
-        "The catalogue has {} known bugs, {} untested cases and {} tested cases, {automated} of them automated, \
+        "The catalogue has {} known bugs, {} limits, {} untested cases and {} tested cases, {automated} of them automated, \
          {for_root} of these for root.",
         count_in(Section::Bugs),
+        count_in(Section::Limits),
         count_in(Section::Untested),
         count_in(Section::Tested),
     );
@@ -243,9 +251,10 @@ mod tests {
     /// Returns a catalogue without errors, which has just enough automated cases.
     fn sample_catalogue() -> String {
         let mut catalogue = format!(
-            "The catalogue has 1 known bugs, 1 untested cases and {} tested cases, {AUTOMATED_MIN} of them automated, \
+            "The catalogue has 1 known bugs, 1 limits, 1 untested cases and {} tested cases, {AUTOMATED_MIN} of them automated, \
              0 of these for root.\n\n\
              ## Known bugs\n\n### Worst\n\n| case | what happens |\n|---|---|\n| B1, B300 | It fails in `wsgi.py`. |\n\n\
+             ## Limits\n\n| case | the limit, and why no default prevents it |\n|---|---|\n| L1 | [It](../docs/a.md) is so. |\n\n\
              ## Untested cases\n\n| case | what is not tested |\n|---|---|\n| U1 | No test does it. |\n\n\
              ## Tested cases\n\n| case | what must hold | tests | status |\n|---|---|---|---|\n\
              | T1 | It holds (a gap) | `a.rs` | partly |\n",
@@ -277,6 +286,11 @@ mod tests {
     }
 
     #[test]
+    fn the_fault_catalogue_check_detects_a_planted_limit_that_the_manual_lacks() {
+        assert_detected("[It](../docs/a.md)", "It", "L1: no link to the page of the manual");
+    }
+
+    #[test]
     fn the_fault_catalogue_check_detects_planted_wrong_statuses() {
         assert_detected("| partly |", "| automated |", "T1: automated by no test");
         assert_detected("| partly |", "| automated (root) |", "T1: no script of root's");
@@ -294,7 +308,7 @@ mod tests {
 
     #[test]
     fn the_fault_catalogue_check_detects_planted_wrong_counts() {
-        for count in [" known bugs", " untested cases", " tested cases", " of them", " of these"] {
+        for count in [" known bugs", " limits", " untested cases", " tested cases", " of them", " of these"] {
             assert_detected(count, &format!("7{count}"), "the summary must be");
         }
         assert_detected("| automated |", "| partly |", &format!("automated, {AUTOMATED_MIN} wanted"));
@@ -322,7 +336,7 @@ mod tests {
 
     #[test]
     fn the_fault_catalogue_check_detects_planted_misplaced_tables() {
-        assert_detected("## Untested cases", "## Wishes", "outside the three sections");
+        assert_detected("## Untested cases", "## Wishes", "outside the four sections");
         assert_detected("| what happens |", "| what must hold |", "the head of a table");
         assert_detected("| P2 |", "\n| P2 |", "the head of a table");
     }

@@ -113,7 +113,7 @@ fn worlds_on_slow_disks_elect_a_leader_and_keep_it() {
         assert!(report.marks.contains_key("a leader was elected"), "seed {seed}");
     }
     // Healthy disks make no leader step down. On the slowest, more than one election may fail. Segments
-    // below 64 KiB have the open fault D79 of `tests/FAULTS.md`.
+    // below 64 KiB meet the limit D79 of `tests/FAULTS.md`.
     let setups = (0..).map(|seed| Setup::draw_with_static_members(seed).on_slow_disks());
     for mut setup in setups.filter(|setup| setup.sizes.log.segment_bytes >= 64 << 10).take(12) {
         (setup.faults, setup.net.loss, setup.net.late) = (EnabledFaults::none(), 0, 0);
