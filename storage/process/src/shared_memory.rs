@@ -11,14 +11,16 @@
 //! 3. **A word is only ever accessed atomically.**
 //! 4. **A byte below its arena's published end never changes,** and no slice reaches beyond that end.
 //! 5. **A forked child has no mapping.** [`SharedMemory::is_writer_alive`] is false there, and the drop does nothing.
-//! 6. **The [`Lifeline`] is unlocked by the thread that locked it, before the memory is unmapped.** It is a robust mutex in
-//!    the header. When a process dies, Linux clears such a mutex before it frees the process's file locks.
+//! 6. **The header names the thread of the [`Lifeline`] only while that thread lives.** That word is a robust futex, which
+//!    Linux clears before it frees a dead process's file locks. So no process can take the writer's place before that.
+//! 7. **The list by which Linux finds that futex lies in the header too, which is never swapped out.** The list of a pthread
+//!    mutex lies in private memory, which an out-of-memory killer may free before the thread has ended.
 
-#![allow(unsafe_code)] // the standard library has neither shared mappings nor robust mutexes
+#![allow(unsafe_code)] // the standard library has neither shared mappings nor robust futexes
 
+use std::cell::Cell;
 use std::fs::File;
 use std::io;
-use std::marker::PhantomData;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::ptr::NonNull;
 use std::sync::Arc;
@@ -28,11 +30,9 @@ use crate::fork::{Origin, ParentOnly};
 
 /// The header's words 0 and 1 are the published ends of the two arenas of bytes.
 const HEADER_BYTES: usize = 4_096;
-/// The header's word that holds the number of the mutex's word with its owner.
-const OWNER_POINTER_WORD: usize = 2;
-/// The header's word at which the mutex begins, on a cache line of its own.
-const MUTEX_WORD: usize = 32;
-/// The bits of a robust mutex's word that name its owner.
+/// The header's word with the id of the lifeline's thread, on a cache line of its own.
+const OWNER_WORD: usize = 32;
+/// The bits of a robust futex that name its owner.
 const OWNER_BITS: u32 = 0x3fff_ffff;
 /// The largest arena, whose offsets must fit a word.
 const ARENA_BYTES_MAX: usize = 1 << 30;
@@ -126,8 +126,7 @@ impl SharedMemory {
     /// Returns whether the writer still holds its [`Lifeline`]. Ask this before any other use in a process that may be a fork.
     #[inline]
     pub fn is_writer_alive(&self) -> bool {
-        let owner = || self.load(self.load(OWNER_POINTER_WORD)? as usize);
-        !self.is_inherited() && owner().is_some_and(|word| word & OWNER_BITS != 0)
+        !self.is_inherited() && self.load(OWNER_WORD).is_some_and(|word| word & OWNER_BITS != 0)
     }
 
     /// Returns whether this process is a fork of the one that has mapped the memory.
@@ -140,8 +139,11 @@ impl SharedMemory {
         HEADER_BYTES + (1 + arena as usize) * self.arena_bytes
     }
 
-    fn mutex(&self) -> *mut libc::pthread_mutex_t {
-        self.base.as_ptr().wrapping_add(4 * MUTEX_WORD).cast()
+    #[inline]
+    fn store(&self, number: usize, word: u32) {
+        if let Some(atomic) = self.atomic(number) {
+            atomic.store(word, Ordering::Release);
+        }
     }
 }
 
@@ -154,16 +156,28 @@ impl Drop for SharedMemory {
     }
 }
 
-/// Tells readers that the writer is alive, until it is dropped or its thread ends.
+/// Tells readers that the writer is alive, until it is dropped or its thread ends. Meanwhile that thread must not use a
+/// robust pthread mutex.
 #[derive(Debug)]
-pub struct Lifeline(Arc<SharedMemory>, PhantomData<*const ()>);
+pub struct Lifeline {
+    memory: Arc<SharedMemory>,
+    /// The robust list that the thread had before. The pointer also keeps the lifeline on that thread.
+    former_list: *const (),
+}
+
+thread_local! {
+    /// Whether this thread holds a lifeline. Linux keeps only one robust list for each thread.
+    static HOLDS_LIFELINE: Cell<bool> = const { Cell::new(false) };
+}
 
 impl Drop for Lifeline {
     fn drop(&mut self) {
-        if !self.0.is_inherited() {
-            // SAFETY: this thread has locked the mutex, since a lifeline is not `Send`, and the memory is still mapped.
-            unsafe { libc::pthread_mutex_unlock(self.0.mutex()) };
+        if !self.memory.is_inherited() {
+            self.memory.store(OWNER_WORD, 0);
+            // SAFETY: the C library has registered that list for this very thread.
+            unsafe { system::set_robust_list(self.former_list) };
         }
+        HOLDS_LIFELINE.set(false);
     }
 }
 
@@ -181,7 +195,8 @@ impl SharedMemoryWriter {
     /// Creates memory whose three arenas together hold about `capacity` bytes. The calling thread holds its lifeline.
     ///
     /// # Errors
-    /// The system has no such memory, the process has a limit on its address space or its files, or a system call has failed.
+    /// The system has no such memory, a limit of the process forbids it, the thread holds another lifeline, or a system call
+    /// has failed.
     pub fn create(capacity: usize) -> io::Result<(Self, Lifeline)> {
         let arena_bytes = capacity.clamp(1, ARENA_BYTES_MAX).next_multiple_of(RESERVATION_BYTES);
         let file = ParentOnly::open(|| system::create((HEADER_BYTES + 3 * arena_bytes) as u64))?;
@@ -189,14 +204,13 @@ impl SharedMemoryWriter {
         system::seal(file.as_fd())?;
         system::reserve(file.as_fd(), 0, HEADER_BYTES)?;
 
-        let owner = system::lock_robustly(&memory)?;
-        let lifeline = Lifeline(memory.clone(), PhantomData);
-
-        // Each C library keeps the owner in another word of its mutex.
-        let word = (MUTEX_WORD..MUTEX_WORD + 4).find(|word| memory.load(*word) == Some(owner));
-        let writer = Self { memory, file: Arc::new(file), ends: [0; 3], reserved: [0; 3] };
-        writer.store_at(OWNER_POINTER_WORD, word.ok_or(io::ErrorKind::Unsupported)? as u32);
-        Ok((writer, lifeline))
+        if HOLDS_LIFELINE.get() {
+            return Err(io::ErrorKind::ResourceBusy.into());
+        }
+        let former_list = system::become_owner(&memory).ok_or(io::ErrorKind::Unsupported)?;
+        HOLDS_LIFELINE.set(true);
+        let lifeline = Lifeline { memory: memory.clone(), former_list };
+        Ok((Self { memory, file: Arc::new(file), ends: [0; 3], reserved: [0; 3] }, lifeline))
     }
 
     /// Returns the writer's own mapping.
@@ -212,14 +226,7 @@ impl SharedMemoryWriter {
     /// Stores a word that was allocated. A reader that loads it also sees all earlier stores and appends.
     #[inline]
     pub fn store(&self, at: u32, word: u32) {
-        self.store_at(HEADER_BYTES / 4 + at as usize, word);
-    }
-
-    #[inline]
-    fn store_at(&self, number: usize, word: u32) {
-        if let Some(atomic) = self.memory.atomic(number) {
-            atomic.store(word, Ordering::Release);
-        }
+        self.memory.store(HEADER_BYTES / 4 + at as usize, word);
     }
 
     /// Allocates `count` words, which are 0, and returns the number of the first.
@@ -243,7 +250,7 @@ impl SharedMemoryWriter {
         unsafe {
             self.memory.base.as_ptr().add(start + at).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len())
         };
-        self.store_at(arena as usize, self.ends[arena as usize] as u32);
+        self.memory.store(arena as usize, self.ends[arena as usize] as u32);
         Ok(at as u32)
     }
 
@@ -278,14 +285,16 @@ impl SharedMemoryWriter {
 
 #[cfg(target_os = "linux")]
 mod system {
-    use std::mem::MaybeUninit;
     use std::os::fd::AsRawFd;
 
     use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags};
     use rustix::process::{Resource, getrlimit};
 
-    use super::{BorrowedFd, File, NonNull, SharedMemory, io};
+    use super::{BorrowedFd, File, HEADER_BYTES, NonNull, OWNER_WORD, SharedMemory, io};
 
+    /// The header's byte at which the robust list begins. Its head has three fields, and its one entry follows.
+    const LIST_AT: usize = 256;
+    const LIST_HEAD_BYTES: usize = 3 * size_of::<usize>();
     const SEALS: SealFlags =
         SealFlags::SHRINK.union(SealFlags::GROW).union(SealFlags::FUTURE_WRITE).union(SealFlags::SEAL);
 
@@ -327,7 +336,9 @@ mod system {
             if base == libc::MAP_FAILED {
                 return Err(io::Error::last_os_error());
             }
-            if libc::madvise(base, length, libc::MADV_DONTFORK) != 0 {
+            // A core dump would read every page, and so give memory to those that have none.
+            let refuses = |advice| libc::madvise(base, length, advice) != 0;
+            if refuses(libc::MADV_DONTFORK) || refuses(libc::MADV_DONTDUMP) {
                 let error = io::Error::last_os_error();
                 libc::munmap(base, length);
                 return Err(error);
@@ -336,28 +347,34 @@ mod system {
         }
     }
 
-    /// Makes and locks the mutex of new `memory`, and returns the id of the calling thread.
-    pub(super) fn lock_robustly(memory: &SharedMemory) -> io::Result<u32> {
-        let mut attributes = MaybeUninit::uninit();
-        let (mut list, mut length) = (0_usize, 0_usize);
+    /// Makes the calling thread the owner of the futex of new `memory`, and returns the thread's former robust list.
+    /// Returns `None` if the process may lock no memory, or under an emulator that keeps no such lists.
+    pub(super) fn become_owner(memory: &SharedMemory) -> Option<*const ()> {
+        let header = memory.base.as_ptr();
+        let head = header.wrapping_add(LIST_AT);
+        let entry = head.wrapping_add(LIST_HEAD_BYTES);
+        let entry_to_futex = (4 * OWNER_WORD).wrapping_sub(LIST_AT + LIST_HEAD_BYTES);
+        let (mut former, mut length) = (std::ptr::null::<()>(), 0_usize);
 
-        // SAFETY: each call gets pointers to memory of the size that it needs, and no other thread has the mutex yet.
+        // SAFETY: the list is aligned and inside the header, which no other thread has yet. The lifeline keeps it mapped.
         unsafe {
-            // An emulator may keep no list of robust mutexes, and would leave this one locked after a death.
-            let is_locked = libc::pthread_mutexattr_init(attributes.as_mut_ptr()) == 0
-                && libc::pthread_mutexattr_setpshared(attributes.as_mut_ptr(), libc::PTHREAD_PROCESS_SHARED)
-                    == 0
-                && libc::pthread_mutexattr_setrobust(attributes.as_mut_ptr(), libc::PTHREAD_MUTEX_ROBUST)
-                    == 0
-                && libc::pthread_mutex_init(memory.mutex(), attributes.as_ptr()) == 0
-                && libc::syscall(libc::SYS_get_robust_list, 0, &raw mut list, &raw mut length) == 0
-                && libc::pthread_mutex_lock(memory.mutex()) == 0;
-            if is_locked {
-                Ok(libc::syscall(libc::SYS_gettid) as u32)
-            } else {
-                Err(io::ErrorKind::Unsupported.into())
-            }
+            // The list is a ring. The third field would name an entry that is being added or removed.
+            head.cast::<[usize; 4]>().write([entry.addr(), entry_to_futex, 0, head.addr()]);
+            memory.store(OWNER_WORD, libc::syscall(libc::SYS_gettid) as u32);
+            let is_owner = libc::mlock(header.cast(), HEADER_BYTES) == 0
+                && libc::syscall(libc::SYS_get_robust_list, 0, &raw mut former, &raw mut length) == 0
+                && set_robust_list(head.cast());
+            is_owner.then_some(former)
         }
+    }
+
+    /// Registers the calling thread's robust list, and returns whether that has succeeded.
+    ///
+    /// # Safety
+    /// `head` must stay a valid list until it is replaced, or the thread has ended.
+    pub(super) unsafe fn set_robust_list(head: *const ()) -> bool {
+        // SAFETY: the kernel only notes the address.
+        unsafe { libc::syscall(libc::SYS_set_robust_list, head, LIST_HEAD_BYTES) == 0 }
     }
 }
 
@@ -383,7 +400,78 @@ mod system {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    pub(super) fn lock_robustly(_memory: &SharedMemory) -> io::Result<u32> {
-        Err(io::ErrorKind::Unsupported.into())
+    pub(super) fn become_owner(_memory: &SharedMemory) -> Option<*const ()> {
+        None
+    }
+
+    pub(super) unsafe fn set_robust_list(_head: *const ()) -> bool {
+        false
+    }
+}
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests {
+    use std::io::{BufRead, BufReader};
+    use std::os::fd::AsRawFd;
+    use std::process::{Command, Stdio};
+
+    use rustix::process::{Pid, PidfdFlags, pidfd_open};
+
+    use super::*;
+
+    #[test]
+    fn a_killed_writer_is_dead_although_its_memory_was_freed_before_its_thread_ended() {
+        const IS_WRITER: &str = "RAFTMAP_TEST_IS_WRITER";
+        if std::env::var_os(IS_WRITER).is_some() {
+            let (writer, _lifeline) = SharedMemoryWriter::create(1).unwrap();
+            eprintln!("{} {}", writer.file().as_raw_fd(), writer.memory.load(OWNER_WORD).unwrap());
+            return drop(io::stdin().lines().next());
+        }
+
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--exact", std::thread::current().name().unwrap(), "--nocapture"]).env(IS_WRITER, "1");
+        let mut child =
+            command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let line = BufReader::new(child.stderr.as_mut().unwrap()).lines().next().unwrap().unwrap();
+        let (file, thread) = line.split_once(' ').unwrap();
+        let file = File::open(format!("/proc/{}/fd/{file}", child.id())).unwrap();
+        let memory = SharedMemory::open(file.as_fd()).unwrap();
+        assert!(memory.is_writer_alive());
+
+        // Tracing holds the thread at the start of its exit, as a busy machine may.
+        let process = pidfd_open(Pid::from_child(&child), PidfdFlags::empty()).unwrap();
+        let thread: libc::pid_t = thread.parse().unwrap();
+        // SAFETY: the calls get no pointers, and affect only the child.
+        unsafe {
+            assert_eq!(
+                libc::ptrace(libc::PTRACE_SEIZE, thread, 0_usize, libc::PTRACE_O_TRACEEXIT as usize),
+                0
+            );
+            child.kill().unwrap();
+            assert_eq!(libc::waitpid(thread, std::ptr::null_mut(), libc::__WALL), thread);
+            assert_eq!(libc::syscall(libc::SYS_process_mrelease, process.as_raw_fd(), 0), 0);
+            assert_eq!(libc::ptrace(libc::PTRACE_DETACH, thread, 0_usize, 0_usize), 0);
+        }
+        child.wait().unwrap();
+        assert!(!memory.is_writer_alive());
+    }
+
+    #[test]
+    fn a_thread_holds_one_lifeline_at_a_time() {
+        let (writer, lifeline) = SharedMemoryWriter::create(1).unwrap();
+        assert!(SharedMemoryWriter::create(1).is_err() && writer.memory.is_writer_alive());
+        drop(lifeline);
+        assert!(SharedMemoryWriter::create(1).is_ok() && !writer.memory.is_writer_alive());
+    }
+
+    #[test]
+    fn a_core_dump_leaves_out_the_memory() {
+        let (writer, _lifeline) = SharedMemoryWriter::create(1).unwrap();
+        let memory = SharedMemory::open(writer.file().as_fd()).unwrap();
+        let mappings = std::fs::read_to_string("/proc/self/smaps").unwrap();
+        let (_, mapping) = mappings.split_once(&format!("\n{:08x}-", memory.base.addr())).unwrap();
+        let flags = mapping.lines().find(|line| line.starts_with("VmFlags:")).unwrap();
+        assert!(flags.split(' ').any(|flag| flag == "dd"), "{flags}");
     }
 }

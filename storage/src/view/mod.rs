@@ -35,7 +35,7 @@ use crate::table::TableName;
 use crate::types::DiskId;
 
 /// The version of the layout and of its hash.
-pub const VIEW_LAYOUT: u8 = 1;
+pub const VIEW_LAYOUT: u8 = 2;
 
 // The words of the header.
 const STATE: u32 = 0;

@@ -122,7 +122,7 @@ fn a_new_view_takes_the_changes_of_its_build_or_is_dropped() {
 
     lock(&host.views.state).backlog = Some(Backlog::default());
     let index = host.write("color", Some(b"red"));
-    let (caught_up, _lifeline) = finish(&host).unwrap();
+    let (caught_up, _) = finish(&host).unwrap();
     let view = View::open(caught_up.writer.file().as_fd()).unwrap();
     assert_eq!(view.get(b"color", index).unwrap().unwrap().value, Some(&b"red"[..]));
 
