@@ -206,12 +206,15 @@ impl OpenOptions {
     ///
     /// On Linux, the host keeps a *view* of the map in shared memory, from which guests read without a request. The
     /// host's metrics do not count those reads. If the host is suspended, they go on until half a second after the next
-    /// key expires. The view takes up to half of the memory that the host reserves for its process. Its pages count in
-    /// the resident size of each process that reads them, but exist only once.
+    /// key expires. The view's pages count in the resident size of each process that reads them, but exist only once.
     ///
     /// The view's size is a quarter of `memory`, up to 256 MiB. Entries may fill 80 % of it, and each takes 76 bytes
     /// besides its key and value. If the map is too large for the view, each guest reads the rest from the map's files,
     /// with a cache of 2 MiB.
+    ///
+    /// The host replaces a view that is full. A guest's open ranges and snapshots keep the old one, also after that host has
+    /// exited. All views together are at most 32, and take at most twice the view's size. While no further one fits,
+    /// guests read through the host.
     ///
     /// These reads go to the host although there is a view:
     ///
@@ -221,9 +224,9 @@ impl OpenOptions {
     /// - Gets and short ranges with a deadline, if they need the map's files. A hanging disk could otherwise hold them
     ///   for longer.
     ///
-    /// There is no view if the file system is not known to be local, or if the host runs under `ulimit -f`. A process under
-    /// `ulimit -v` neither makes nor reads one. A guest whose map has more tables than a sixteenth of its limit on open files reads
-    /// only a view of the whole map.
+    /// There is no view if the file system is not known to be local, or if the host runs under `ulimit -f` or `ulimit -l 0`.
+    /// A process under `ulimit -v` neither makes nor reads one. A guest whose map has more tables than a sixteenth of its limit
+    /// on open files reads only a view of the whole map.
     ///
     /// # The directory
     ///

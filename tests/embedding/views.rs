@@ -294,6 +294,43 @@ fn a_guests_snapshot_and_range_outlive_their_host_in_memory_and_above_tables() {
 }
 
 #[test]
+fn the_snapshots_of_all_guests_keep_views_of_half_the_memory_at_most_under_any_number_of_hosts() {
+    let options = || shared().memory(4 << 20);
+    let mut host = Host::start(|dir| Map::open_with(dir, options()).unwrap());
+    let guests = [(); 3].map(|()| host.join(shared().guest()));
+
+    // Each snapshot needs a view of its own, of a quarter of the memory.
+    let mut snapshots = Vec::new();
+    let mut take_snapshots = || {
+        for guest in &guests {
+            let version = guest.put("state", "").unwrap();
+            let snapshot = guest.snapshot().unwrap();
+            (0..12).for_each(|_| _ = guest.put("upload", [0; 100_000]).unwrap());
+            guest.delete("upload").unwrap();
+            assert_eq!(snapshot.get("state").unwrap().unwrap().version, version);
+            snapshots.push(snapshot);
+        }
+    };
+    take_snapshots();
+    host.kill();
+    let second = host.join(options());
+    take_snapshots();
+    second.close().unwrap();
+
+    // Only the snapshots in views have outlived their hosts.
+    let _third = host.join(options());
+    let in_views = snapshots.iter().filter(|snapshot| snapshot.get("state").is_ok()).count();
+    assert!((1..=2).contains(&in_views), "{in_views}");
+
+    drop(snapshots);
+    let before = guests[0].clerk().view_reads();
+    eventually_blocking("a new view", || {
+        guests[0].snapshot().unwrap();
+        (guests[0].clerk().view_reads() > before).then_some(())
+    });
+}
+
+#[test]
 fn a_snapshot_beside_a_stopped_host_ends_at_its_deadline() {
     let host = Host::start(open);
     let guest = host.join(shared().guest());

@@ -187,7 +187,7 @@ impl Host {
     /// Answers a `wish` with a welcome, which brings the view if that is new to the guest.
     async fn grant(&self, stream: &FrameStream, views: Option<&Arc<Views>>, wish: ViewWish) {
         let mut welcome = self.welcome(views.is_some());
-        let offer = if let Some(views) = views { views.ask(wish).await } else { None };
+        let offer = if let Some(views) = views { views.ask(wish, &self.dir).await } else { None };
         let Some(offer) = offer.filter(|offer| offer.generation != wish.generation) else {
             return stream.send(&encode_answer(&Ok(welcome)));
         };

@@ -1,5 +1,5 @@
 //! Lets a guest's read snapshots expire. They keep states of *views*, the host's copies of the map in shared memory, and so
-//! also the disk space of those views' tables. No host knows of them, because they outlive it.
+//! also the disk space of those views' tables. A host knows only which views are kept, because the states outlive it.
 
 use std::convert::Infallible;
 use std::io;

@@ -139,6 +139,7 @@ impl ViewFetcher {
         }
 
         let view = View::open(file.as_fd())?;
+        view.enter_in_ledger(self.dir.open_ledger()?)?;
         let base = view.base().ok_or(io::ErrorKind::InvalidData)?;
         let open_files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let tables = match base.tables.len() as u64 {

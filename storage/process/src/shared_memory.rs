@@ -3,6 +3,10 @@
 //! It is a file without a name, which has a header and three *arenas* of equal size. One arena has words, and the other two
 //! have bytes. Only what the writer has allocated takes memory.
 //!
+//! The memory lasts for as long as any process maps it, even after its writer has died. So readers enter it in a *ledger*,
+//! from which a writer learns how much earlier memory is left. The ledger consists of shared locks on ranges of a
+//! directory, which end with their holders. A lock's start names its *line*, and its length is the capacity in KiB.
+//!
 //! # Invariants
 //!
 //! 1. **The file keeps its size.** It is sealed before it is shared, and a reader checks the seals. So no access inside the
@@ -23,8 +27,8 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::ptr::NonNull;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering, fence};
+use std::sync::{Arc, OnceLock};
 
 use crate::fork::{Origin, ParentOnly};
 
@@ -38,6 +42,20 @@ const OWNER_BITS: u32 = 0x3fff_ffff;
 const ARENA_BYTES_MAX: usize = 1 << 30;
 /// An arena is given memory in steps of at least this size.
 const RESERVATION_BYTES: usize = 32 << 10;
+
+/// The number of lines in a ledger.
+const LEDGER_LINES: u32 = 32;
+/// The distance between the starts of two lines, whose locks must not touch.
+const LEDGER_STRIDE: u32 = 2 * (ARENA_BYTES_MAX >> 10) as u32;
+
+/// Returns the capacity in bytes of the memory on each line of the ledger of `directory`, or 0 for a free line.
+///
+/// # Errors
+/// The directory has no locks on ranges.
+pub fn read_ledger(directory: BorrowedFd<'_>) -> io::Result<Vec<u64>> {
+    let read_line = |line| Ok(system::locked_length(directory, line * LEDGER_STRIDE)? << 10);
+    (0..LEDGER_LINES).map(read_line).collect()
+}
 
 /// One of the two arenas of bytes.
 #[derive(Clone, Copy, Debug)]
@@ -54,6 +72,8 @@ pub struct SharedMemory {
     base: NonNull<u8>,
     arena_bytes: usize,
     origin: Origin,
+    /// The open directory whose lock enters this mapping in the ledger.
+    ledger_entry: OnceLock<ParentOnly<File>>,
 }
 
 // SAFETY: by invariants 3 and 4, all access through a shared reference is atomic or reads bytes that never change.
@@ -79,7 +99,19 @@ impl SharedMemory {
     fn map(file: BorrowedFd<'_>, arena_bytes: usize, writes: bool) -> io::Result<Self> {
         let origin = Origin::current();
         let base = crate::without_forks(|| system::map(file, HEADER_BYTES + 3 * arena_bytes, writes))?;
-        Ok(Self { base, arena_bytes, origin })
+        Ok(Self { base, arena_bytes, origin, ledger_entry: OnceLock::new() })
+    }
+
+    /// Enters the memory on `line` of the ledger of `directory`, until it is unmapped. The directory must be newly opened.
+    ///
+    /// # Errors
+    /// There is no such line, the memory is entered already, or the directory has no locks on ranges.
+    pub fn enter_in_ledger(&self, directory: ParentOnly<File>, line: u32) -> io::Result<()> {
+        if line >= LEDGER_LINES {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        system::lock_range(directory.as_fd(), line * LEDGER_STRIDE, (self.arena_bytes >> 10) as u32)?;
+        self.ledger_entry.set(directory).map_err(|_| io::ErrorKind::AlreadyExists.into())
     }
 
     /// Returns the word with this `number`, counted from the start of the header, unless it lies behind the arena of words.
@@ -347,6 +379,32 @@ mod system {
         }
     }
 
+    /// Takes a shared lock on a range of `file`, which lasts until that open file is closed.
+    pub(super) fn lock_range(file: BorrowedFd<'_>, start: u32, length: u32) -> io::Result<()> {
+        control_lock(file, libc::F_OFD_SETLK, libc::F_RDLCK, start, length).map(drop)
+    }
+
+    /// Returns the length of a lock on the byte `at` of `file`, or 0 if there is none.
+    pub(super) fn locked_length(file: BorrowedFd<'_>, at: u32) -> io::Result<u64> {
+        let lock = control_lock(file, libc::F_OFD_GETLK, libc::F_WRLCK, at, 1)?;
+        Ok(if i32::from(lock.l_type) == libc::F_UNLCK { 0 } else { lock.l_len as u64 })
+    }
+
+    fn control_lock(
+        file: BorrowedFd<'_>,
+        command: i32,
+        kind: i32,
+        start: u32,
+        length: u32,
+    ) -> io::Result<libc::flock> {
+        // SAFETY: a lock consists of integers.
+        let zeros = unsafe { std::mem::zeroed() };
+        let mut lock = libc::flock { l_type: kind as _, l_start: start as _, l_len: length as _, ..zeros };
+        // SAFETY: both commands take a pointer to a lock.
+        let result = unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) };
+        if result == 0 { Ok(lock) } else { Err(io::Error::last_os_error()) }
+    }
+
     /// Makes the calling thread the owner of the futex of new `memory`, and returns the thread's former robust list.
     /// Returns `None` if the process may lock no memory, or under an emulator that keeps no such lists.
     pub(super) fn become_owner(memory: &SharedMemory) -> Option<*const ()> {
@@ -397,6 +455,14 @@ mod system {
     }
 
     pub(super) fn map(_file: BorrowedFd<'_>, _length: usize, _writes: bool) -> io::Result<NonNull<u8>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    pub(super) fn lock_range(file: BorrowedFd<'_>, _start: u32, _length: u32) -> io::Result<()> {
+        seal(file)
+    }
+
+    pub(super) fn locked_length(_file: BorrowedFd<'_>, _at: u32) -> io::Result<u64> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
@@ -463,6 +529,28 @@ mod tests {
         assert!(SharedMemoryWriter::create(1).is_err() && writer.memory.is_writer_alive());
         drop(lifeline);
         assert!(SharedMemoryWriter::create(1).is_ok() && !writer.memory.is_writer_alive());
+    }
+
+    #[test]
+    fn the_ledger_has_a_memory_once_until_its_last_reader_unmaps_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = || ParentOnly::open(|| File::open(directory.path())).unwrap();
+        let (writer, lifeline) = SharedMemoryWriter::create(ARENA_BYTES_MAX).unwrap();
+        let readers = [(); 2].map(|()| SharedMemory::open(writer.file().as_fd()).unwrap());
+        drop((writer, lifeline));
+
+        assert!(readers[0].enter_in_ledger(open(), LEDGER_LINES).is_err());
+        readers.iter().for_each(|reader| reader.enter_in_ledger(open(), 1).unwrap());
+        for reader in readers {
+            assert_eq!(read_ledger(open().as_fd()).unwrap()[..3], [0, 1 << 30, 0]);
+            drop(reader);
+        }
+
+        // A child of another test may share the open directory for a moment.
+        assert!((0..60_000).any(|_| {
+            std::thread::sleep(std::time::Duration::from_millis(1));
+            read_ledger(open().as_fd()).unwrap()[1] == 0
+        }));
     }
 
     #[test]

@@ -185,6 +185,14 @@ impl SharedDir {
         TableDir::new(self.0.clone(), self.0.path(), disk, cache)
     }
 
+    /// Opens the directory anew, for the [ledger](raftmap_process::shared_memory) of its views.
+    ///
+    /// # Errors
+    /// The directory cannot be opened.
+    pub fn open_ledger(&self) -> io::Result<ParentOnly<fs::File>> {
+        self.0.base()?.open_dir(Path::new(HERE))
+    }
+
     /// Returns whether the kernel itself is known to keep the directory's locks, so that they last as long as their process.
     pub fn is_plainly_local(&self) -> bool {
         let directory = self.0.base().and_then(|base| base.open_dir(".".as_ref()));

@@ -13,7 +13,7 @@
 //! the number of a word, and 0 points nowhere. A long number takes two words, the low half first.
 //!
 //! ```text
-//! header     published state, number of slots, two long seeds of the hash, length of the base
+//! header     published state, number of slots, two long seeds of the hash, length of the base, line in the ledger
 //! head       a node without a key, which has all levels
 //! slots      each: the high half of a key's hash, its node
 //! node       newest version, offset of the key, length of the key, previous node, the next node on each level
@@ -42,6 +42,7 @@ const STATE: u32 = 0;
 const SLOT_COUNT: u32 = 1;
 const SEEDS: u32 = 2;
 const BASE_LENGTH: u32 = 6;
+const LEDGER_LINE: u32 = 7;
 const HEAD: u32 = 16;
 const SLOTS: u32 = 32;
 

@@ -1,14 +1,16 @@
 //! Reads a view. Every pointer is checked, and every walk is bounded, so no content can crash or hang a reader.
 
+use std::fs::File;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
+use raftmap_process::ParentOnly;
 use raftmap_process::shared_memory::{Arena, SharedMemory};
 
 use super::{
-    BASE_LENGTH, Base, HEAD, INDEX, KEY_AT, KEY_LENGTH, LEVELS, LINKS, PREVIOUS, Published, REMOVED, SEEDS,
-    SLOT_COUNT, SLOTS, STATE, VALUE_AT, VALUE_LENGTH, hash,
+    BASE_LENGTH, Base, HEAD, INDEX, KEY_AT, KEY_LENGTH, LEDGER_LINE, LEVELS, LINKS, PREVIOUS, Published,
+    REMOVED, SEEDS, SLOT_COUNT, SLOTS, STATE, VALUE_AT, VALUE_LENGTH, hash,
 };
 use crate::table::{Direction, TableError};
 
@@ -46,6 +48,14 @@ impl View {
         let slot_count = memory.word(SLOT_COUNT).filter(|count| *count <= memory.word_count() / 2)?;
         let view = Self { memory, seeds: [0; 2], slot_mask: slot_count.checked_sub(1)? };
         Some(Self { seeds: [view.long(SEEDS)?, view.long(SEEDS + 2)?], ..view })
+    }
+
+    /// Tells the present and all later hosts of `directory` that this process keeps the view, until its last clone is dropped.
+    ///
+    /// # Errors
+    /// As [`SharedMemory::enter_in_ledger`].
+    pub fn enter_in_ledger(&self, directory: ParentOnly<File>) -> io::Result<()> {
+        self.memory.enter_in_ledger(directory, self.memory.word(LEDGER_LINE).unwrap_or(u32::MAX))
     }
 
     /// Returns the tables below the view, or `None` if it is malformed.

@@ -197,6 +197,7 @@ fn a_view_has_its_golden_bytes() {
     let base = Base { disk: DiskId([7; 16]), tables: vec![TableName { after: 0, through: 9 }] };
     let (mut writer, _lifeline) =
         ViewWriter::create(256 << 10, 0, &base, [1, 0x9e37_79b9_7f4a_7c15]).unwrap();
+    writer.set_ledger_line(5);
     writer.write(b"a key of 17 bytes", Some(b"red"), 10).unwrap();
     writer.write(b"a key of 17 bytes", None, 11).unwrap();
     writer.publish(Published { index: 11, deadline_ms: 12, pairs: 13, internal_pairs: 14 }).unwrap();
@@ -207,6 +208,6 @@ fn a_view_has_its_golden_bytes() {
         (0..memory.word_count()).filter_map(|at| Some((at, memory.word(at).filter(|word| *word != 0)?)));
     assert_eq!(
         format!("{:?}", Vec::from_iter(words)),
-        "[(0, 8241), (1, 4096), (2, 1), (4, 2135587861), (5, 2654435769), (6, 32), (20, 8224), (21, 8224), (22, 8224), (436, 1177490064), (437, 8224), (8224, 8236), (8225, 32), (8226, 17), (8227, 16), (8232, 3), (8234, 10), (8236, 8231), (8237, 4294967295), (8239, 11), (8241, 11), (8243, 12), (8245, 13), (8247, 14)]"
+        "[(0, 8241), (1, 4096), (2, 1), (4, 2135587861), (5, 2654435769), (6, 32), (7, 5), (20, 8224), (21, 8224), (22, 8224), (436, 1177490064), (437, 8224), (8224, 8236), (8225, 32), (8226, 17), (8227, 16), (8232, 3), (8234, 10), (8236, 8231), (8237, 4294967295), (8239, 11), (8241, 11), (8243, 12), (8245, 13), (8247, 14)]"
     );
 }

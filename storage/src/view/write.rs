@@ -8,8 +8,8 @@ use raftmap_process::ParentOnly;
 use raftmap_process::shared_memory::{Arena, Lifeline, SharedMemoryWriter};
 
 use super::{
-    BASE_LENGTH, Base, HEAD, KEY_AT, KEY_LENGTH, LEVELS, LINKS, PREVIOUS, Published, REMOVED, SEEDS,
-    SLOT_COUNT, SLOTS, STATE, VERSION_WORDS, View,
+    BASE_LENGTH, Base, HEAD, KEY_AT, KEY_LENGTH, LEDGER_LINE, LEVELS, LINKS, PREVIOUS, Published, REMOVED,
+    SEEDS, SLOT_COUNT, SLOTS, STATE, VERSION_WORDS, View,
 };
 
 /// About what a pair takes besides its key and its value: its node, its version and up to four slots.
@@ -53,6 +53,11 @@ impl ViewWriter {
 
         let view = View::over(memory.memory().clone()).ok_or(io::ErrorKind::InvalidData)?;
         Ok((Self { memory, view, tails: [HEAD; LEVELS], keys_left: slot_count / 4 * 3 }, lifeline))
+    }
+
+    /// Sets the line on which readers [enter](View::enter_in_ledger) the view in the ledger.
+    pub fn set_ledger_line(&self, line: u32) {
+        self.memory.store(LEDGER_LINE, line);
     }
 
     /// Returns the file from which other processes [open](View::open) the view.

@@ -18,18 +18,19 @@ mod tests;
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
+use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use raftmap_process::shared_memory::Lifeline;
-use raftmap_storage::os::ParentOnly;
+use raftmap_process::shared_memory::{Lifeline, read_ledger};
+use raftmap_storage::os::{ParentOnly, SharedDir};
 use raftmap_storage::table::Table;
 use raftmap_storage::view::{Base, Published, ViewRecord, ViewWriter};
 use tokio::sync::{oneshot, watch};
 
-use self::plan::{Demand, MapFacts, Scope, capacity_for, limit_for, plan};
+use self::plan::{Allowance, Demand, LedgerEntry, MapFacts, Scope, allowance, capacity_for, limit_for, plan};
 use crate::clerk::connection::shelf::LentMapCell;
 use crate::kv::LentMap;
 use crate::kv::{KeyEffect, StateMachine};
@@ -87,7 +88,7 @@ struct Generation {
     writer: ViewWriter,
     scope: Scope,
     base: Base,
-    capacity: u64,
+    entry: LedgerEntry,
 }
 
 #[derive(Debug, Default)]
@@ -113,7 +114,7 @@ impl Views {
     pub(crate) fn set_memory(&self, memory: u64) {
         let mut state = lock(&self.state);
         state.limit = limit_for(memory);
-        if state.current.as_ref().is_some_and(|current| current.capacity > state.limit) {
+        if state.current.as_ref().is_some_and(|current| current.entry.capacity > state.limit) {
             self.retire(&mut state);
         }
     }
@@ -173,10 +174,10 @@ impl Views {
         ViewGuest { views: self, retirements: self.retirements.subscribe() }
     }
 
-    /// Takes a guest's `wish`, and returns the view once any build for it has ended.
-    pub(crate) async fn ask(self: &Arc<Self>, wish: ViewWish) -> Option<Offer> {
+    /// Takes a guest's `wish`, and returns the view once any build for it has ended. `dir` is the map's directory.
+    pub(crate) async fn ask(self: &Arc<Self>, wish: ViewWish, dir: &SharedDir) -> Option<Offer> {
         let (wish_sender, decided) = oneshot::channel();
-        self.add_wish(wish, wish_sender);
+        self.add_wish(wish, dir, wish_sender);
         let _is_dropped = decided.await;
 
         let state = lock(&self.state);
@@ -188,7 +189,7 @@ impl Views {
         !lock(&self.state).has_ended
     }
 
-    fn add_wish(self: &Arc<Self>, wish: ViewWish, sender: oneshot::Sender<()>) {
+    fn add_wish(self: &Arc<Self>, wish: ViewWish, dir: &SharedDir, sender: oneshot::Sender<()>) {
         let mut state = lock(&self.state);
         let is_served = |current: &Generation| current.base.tables.is_empty() || wish.urgency == Urgency::Now;
         if state.has_ended || state.current.as_ref().is_some_and(is_served) {
@@ -199,7 +200,8 @@ impl Views {
         state.demand.urgency = state.demand.urgency.max(wish.urgency);
         if state.thread.is_none() {
             let views = self.clone();
-            state.thread = raftmap_process::threads::spawn("raftmap-view", move || views.run()).ok();
+            let dir = dir.clone();
+            state.thread = raftmap_process::threads::spawn("raftmap-view", move || views.run(&dir)).ok();
         }
         if state.thread.is_some() {
             state.wishes.push(sender);
@@ -228,7 +230,7 @@ impl Views {
     }
 
     /// The views' thread. It ends when there is neither a view nor a wish.
-    fn run(&self) {
+    fn run(&self, dir: &SharedDir) {
         let mut lifeline = None;
         let mut state = lock(&self.state);
         loop {
@@ -238,7 +240,7 @@ impl Views {
                 state = lock(&self.state);
             } else if !state.wishes.is_empty() {
                 let wishes = std::mem::take(&mut state.wishes);
-                self.decide(state, &mut lifeline);
+                self.decide(state, dir, &mut lifeline);
                 drop(wishes);
                 state = lock(&self.state);
             } else if lifeline.is_some() {
@@ -257,32 +259,39 @@ impl Views {
     }
 
     /// Builds the view that the demand calls for, if any.
-    fn decide(&self, mut state: MutexGuard<'_, State>, lifeline: &mut Option<Lifeline>) {
+    fn decide(&self, mut state: MutexGuard<'_, State>, dir: &SharedDir, lifeline: &mut Option<Lifeline>) {
         // The loan must have every change from before the backlog.
         state.backlog = (!state.has_ended).then(Backlog::default);
         self.is_cancelled.store(state.has_ended, Ordering::Relaxed);
         let changed_at = state.changed_at;
+        let current_entry = state.current.as_ref().map(|current| current.entry);
         drop(state);
         let map = self.lent_map_through(changed_at);
 
+        // A guest enters a view before it reads it, so a retired view that the ledger lacks cannot be kept any more.
+        let ledger = dir.open_ledger().and_then(|directory| read_ledger(directory.as_fd()));
+        let ledger = ledger.inspect_err(|error| tracing::debug!(%error, "guests get no view"));
+
         let mut state = lock(&self.state);
-        let (limit, current) = (state.limit, state.current.as_ref().map(|current| current.scope));
+        let current = state.current.as_ref().map(|current| current.scope);
         let planned = map.filter(|_| state.backlog.is_some()).and_then(|map| {
-            Some((plan(facts_of(&map), limit, state.demand, current, !state.has_begun_whole)?, map))
+            let allowance = allowance(ledger.ok()?, current_entry, state.limit)?;
+            let scope = plan(facts_of(&map), allowance, state.demand, current, !state.has_begun_whole)?;
+            Some((scope, allowance, map))
         });
         state.demand.urgency = Urgency::Counted;
-        let Some((scope, map)) = planned else {
+        let Some((scope, allowance, map)) = planned else {
             state.backlog = None;
             return;
         };
 
-        // Only one view takes memory at a time.
+        // The host has only one view at a time.
         state.demand = Demand::default();
         state.has_begun_whole |= scope == Scope::Whole;
         state.current = None;
         drop(state);
         self.drop_lifeline(lifeline);
-        let built = build(&map, scope, limit, &self.is_cancelled);
+        let built = build(&map, scope, allowance, &self.is_cancelled);
 
         let mut state = lock(&self.state);
         let backlog = state.backlog.take();
@@ -377,7 +386,7 @@ fn facts_of(map: &StateMachine) -> MapFacts {
 fn build(
     map: &StateMachine,
     scope: Scope,
-    limit: u64,
+    allowance: Allowance,
     is_cancelled: &AtomicBool,
 ) -> io::Result<(Generation, Lifeline)> {
     let add = |(keys, bytes), record: ViewRecord<'_>| {
@@ -390,10 +399,12 @@ fn build(
     let disk = tables.first().map(Table::disk).unwrap_or_default();
     let base = Base { disk, tables: tables.iter().map(Table::name).collect() };
 
-    let capacity =
-        capacity_for(ViewWriter::bytes_for(keys, bytes), limit).ok_or(io::ErrorKind::StorageFull)?;
+    let capacity = capacity_for(ViewWriter::bytes_for(keys, bytes), allowance.limit)
+        .ok_or(io::ErrorKind::StorageFull)?;
     let seeds = [0, 1].map(|number| RandomState::new().hash_one(number));
     let (mut writer, lifeline) = ViewWriter::create(capacity, keys, &base, seeds)?;
+    writer.set_ledger_line(allowance.line as u32);
+    let entry = LedgerEntry { line: allowance.line, capacity };
 
     let mut written = Ok(());
     let mut write = |record: ViewRecord<'_>| {
@@ -404,7 +415,7 @@ fn build(
         Scope::Whole => map.for_each_pair(write).map_err(io::Error::other)?,
         Scope::Recent => _ = map.records_above_tables().all(&mut write),
     }
-    written.map(|()| (Generation { writer, scope, base, capacity }, lifeline))
+    written.map(|()| (Generation { writer, scope, base, entry }, lifeline))
 }
 
 /// Appends the changes after the log index `built_at` to a new view.

@@ -2,6 +2,9 @@
 //!
 //! A view is built only once guests have spent about as much on slow reads as the build costs. So a short run never pays for
 //! one, and writes that keep filling views cause no more work than the reads do.
+//!
+//! A guest keeps a retired view while a read snapshot needs it, or while it is suspended. All views together may take twice
+//! the limit of one. If that leaves too little for another, guests read through the host.
 
 use crate::wire::sharing::Urgency;
 
@@ -12,6 +15,8 @@ const PAIRS_PER_TABLE_READ: u64 = 8;
 /// A view may take one part in this many of its map's memory. That is half of what the map reserves for its process.
 const MEMORY_TO_VIEW_RATIO: u64 = 4;
 const VIEW_BYTES_MAX: u64 = 256 << 20;
+/// All views that guests keep may take this many times the limit of one view.
+const ALL_VIEWS_TO_ONE_RATIO: u64 = 2;
 /// A new view has at least this much space for changes, if the memory allows.
 const SPARE_BYTES_MIN: u64 = 1 << 20;
 
@@ -44,6 +49,39 @@ pub(super) struct MapFacts {
     pub(super) recent_records: u64,
 }
 
+/// A view's entry in the [ledger](raftmap_process::shared_memory).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LedgerEntry {
+    pub(super) line: usize,
+    pub(super) capacity: u64,
+}
+
+/// What the earlier views leave for the next one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Allowance {
+    /// A free line of the ledger.
+    pub(super) line: usize,
+    /// The most bytes of the view.
+    pub(super) limit: u64,
+    /// Whether it may be a whole one. The last of the memory is for the small views that further read snapshots need.
+    pub(super) may_be_whole: bool,
+}
+
+/// Returns what is left beside the views in `ledger` and the `current` one, which guests may yet enter there. `limit` is that
+/// of a single view. Returns `None` if no line is free.
+pub(super) fn allowance(mut ledger: Vec<u64>, current: Option<LedgerEntry>, limit: u64) -> Option<Allowance> {
+    if let Some(current) = current {
+        *ledger.get_mut(current.line)? = current.capacity;
+    }
+    let kept: u64 = ledger.iter().sum();
+    let retired = kept - current.map_or(0, |current| current.capacity);
+    Some(Allowance {
+        line: ledger.iter().position(|capacity| *capacity == 0)?,
+        limit: (ALL_VIEWS_TO_ONE_RATIO * limit).saturating_sub(kept).min(limit),
+        may_be_whole: retired <= limit / 2,
+    })
+}
+
 /// Returns the most bytes that a view may take, in a map that may use `memory` bytes.
 pub(super) fn limit_for(memory: u64) -> u64 {
     (memory / MEMORY_TO_VIEW_RATIO).min(VIEW_BYTES_MAX)
@@ -57,7 +95,7 @@ pub(super) fn capacity_for(bytes: u64, limit: u64) -> Option<u64> {
 /// Returns the view to build in place of the `current` one, if any. `is_first` says that the host has begun no whole view yet.
 pub(super) fn plan(
     map: MapFacts,
-    limit: u64,
+    allowance: Allowance,
     demand: Demand,
     current: Option<Scope>,
     is_first: bool,
@@ -66,10 +104,11 @@ pub(super) fn plan(
     let has_stayed = demand.urgency == Urgency::Stayed;
 
     if map.has_tables
+        && allowance.may_be_whole
         && current != Some(Scope::Whole)
         && demand.urgency != Urgency::Now
         && (pays(map.pairs, PAIRS_PER_TABLE_READ) || (has_stayed && is_first))
-        && capacity_for(map.whole_bytes, limit).is_some()
+        && capacity_for(map.whole_bytes, allowance.limit).is_some()
     {
         return Some(Scope::Whole);
     }
@@ -87,7 +126,8 @@ mod tests {
         use {Scope::*, Urgency::*};
         let map = MapFacts { has_tables: true, pairs: 80_000, whole_bytes: 800, recent_records: 6_400 };
         let check = |slow_reads, urgency, current, limit, is_first, wanted| {
-            assert_eq!(plan(map, limit, Demand { slow_reads, urgency }, current, is_first), wanted);
+            let allowance = Allowance { line: 0, limit, may_be_whole: true };
+            assert_eq!(plan(map, allowance, Demand { slow_reads, urgency }, current, is_first), wanted);
         };
 
         check(99, Counted, None, 1_000, true, None);
@@ -100,5 +140,20 @@ mod tests {
         check(10_000, Counted, Some(Whole), 1_000, false, None);
         check(0, Stayed, None, 1_000, true, Some(Whole));
         check(0, Stayed, None, 1_000, false, Some(Recent));
+
+        let allowance = Allowance { line: 0, limit: 1_000, may_be_whole: false };
+        assert_eq!(plan(map, allowance, Demand { slow_reads: 0, urgency: Stayed }, None, true), Some(Recent));
+    }
+
+    #[test]
+    fn a_new_view_gets_what_the_kept_ones_and_the_current_one_leave() {
+        let left = |ledger: [u64; 3], current| {
+            allowance(ledger.into(), current, 100).map(|left| (left.line, left.limit, left.may_be_whole))
+        };
+        assert_eq!(left([0, 50, 0], None), Some((0, 100, true)));
+        assert_eq!(left([100, 0, 70], None), Some((1, 30, false)));
+        assert_eq!(left([0, 50, 0], Some(LedgerEntry { line: 0, capacity: 90 })), Some((2, 60, true)));
+        assert_eq!(left([150, 150, 0], None), Some((2, 0, false)));
+        assert_eq!(left([1, 1, 1], None), None);
     }
 }

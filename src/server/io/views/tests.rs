@@ -16,6 +16,7 @@ struct Host {
     views: Arc<Views>,
     map: StateMachine,
     session: SessionId,
+    dir: tempfile::TempDir,
 }
 
 impl Host {
@@ -24,7 +25,12 @@ impl Host {
         let opened = map
             .apply(Position::new(1, 1), Proposal { at: LogTime(0), request: Request::Open { owner: OWNER } });
         let Ok(ApplyOutcome::Opened { session }) = opened else { panic!("{opened:?}") };
-        let host = Self { views: Views::new(Arc::default(), Some(16 << 20)), map, session };
+        let host = Self {
+            views: Views::new(Arc::default(), Some(16 << 20)),
+            map,
+            session,
+            dir: tempfile::tempdir().unwrap(),
+        };
         host.lend(true);
         host
     }
@@ -55,7 +61,8 @@ impl Host {
     }
 
     async fn view(&self) -> Option<View> {
-        let offer = self.views.ask(ViewWish { urgency: Urgency::Now, ..ViewWish::default() }).await?;
+        let wish = ViewWish { urgency: Urgency::Now, ..ViewWish::default() };
+        let offer = self.views.ask(wish, &SharedDir::new(self.dir.path())).await?;
         Some(View::open(offer.file.as_fd()).unwrap())
     }
 }
@@ -116,7 +123,8 @@ fn a_new_view_takes_the_changes_of_its_build_or_is_dropped() {
     let mut host = Host::new();
     let (built_from, is_cancelled) = (host.map.without_sessions(), AtomicBool::new(false));
     let finish = |host: &Host| {
-        let (view, lifeline) = build(&built_from, Scope::Recent, 4 << 20, &is_cancelled).unwrap();
+        let allowance = Allowance { line: 0, limit: 4 << 20, may_be_whole: false };
+        let (view, lifeline) = build(&built_from, Scope::Recent, allowance, &is_cancelled).unwrap();
         Some((catch_up(view, lock(&host.views.state).backlog.take(), 1).ok()?, lifeline))
     };
 
