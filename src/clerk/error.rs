@@ -341,7 +341,8 @@ pub enum Error {
     /// - A client follows one restore at a time. It refuses a second restore of the same backup once it has used the first, and
     ///   a restore of a cluster that it never met.
     /// - Older copies that have since written past the client's index go unnoticed after 128 further elections.
-    /// - The handle of an embedded member always follows that member. Private and shared maps are not checked.
+    /// - The handle of an embedded member always follows that member.
+    /// - A process of a shared map notices an older copy only if it may write, and only until the copy has passed its index.
     #[error("the servers have lost what this client has seen: {why}")]
     #[non_exhaustive]
     HistoryLost {

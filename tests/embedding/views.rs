@@ -359,6 +359,30 @@ fn a_reader_misses_no_write_of_a_program_that_opens_the_map_alone_after_the_host
 }
 
 #[test]
+fn a_guest_ends_if_an_older_copy_is_put_back_between_two_hosts() {
+    let [home, saved] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let data_files = |dir: &Path| {
+        let files = dir.read_dir().unwrap().map(|file| file.unwrap().file_name());
+        Vec::from_iter(files.filter(|name| name != "LOCK"))
+    };
+    let replace = |from: &Path, to: &Path| {
+        data_files(to).iter().for_each(|name| std::fs::remove_file(to.join(name)).unwrap());
+        data_files(from).iter().for_each(|name| _ = std::fs::copy(from.join(name), to.join(name)).unwrap());
+    };
+    open(home.path()).close().unwrap();
+    replace(home.path(), saved.path());
+
+    let host = open(home.path());
+    let guest = Map::open_with(home.path(), shared().guest()).unwrap();
+    (0..20).for_each(|_| _ = guest.put("color", "red").unwrap());
+    host.close().unwrap();
+    replace(saved.path(), home.path());
+
+    let _host = open(home.path());
+    assert!(matches!(guest.get("color"), Err(Error::HistoryLost { .. })));
+}
+
+#[test]
 fn a_writer_makes_no_view_and_an_idle_guest_lets_go_of_replaced_tables() {
     let host = Host::start(|dir| Map::open_with(dir, shared().memory(8 << 20)).unwrap());
     let writer = host.join(shared().guest());

@@ -21,8 +21,8 @@
 //! One server with another history may be a stray copy, and is only refused. The client *ends* once a linearizable
 //! answer or most of its servers show that history: all its calls then fail, and the program must connect anew.
 //!
-//! The client of a private map checks nothing. A read-only process runs such a map in memory, where it has indexes
-//! that the next host does not have.
+//! The client of a private or shared map checks only the index, and a read-only one nothing. That one may have run the map
+//! in memory, where it has indexes that the next host does not have.
 
 use std::time::Duration;
 
@@ -105,7 +105,7 @@ impl ClientMachine {
     /// Returns the floor of a call that begins now.
     #[inline]
     pub(super) fn floor_for_new_call(&self) -> Index {
-        if self.is_private { Index(0) } else { self.freshness.seen_in_responses() }
+        if self.is_private && self.is_read_only { Index(0) } else { self.freshness.seen_in_responses() }
     }
 
     /// Refuses `server`, which has this client's cluster id, if its report shows another history. Returns whether it did.

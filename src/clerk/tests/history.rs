@@ -111,9 +111,10 @@ fn an_answer_may_be_below_that_of_a_concurrent_call_and_below_another_clients_in
 }
 
 #[test]
-fn the_client_of_a_private_map_takes_a_lower_index() {
+fn the_read_only_client_of_a_private_map_takes_a_lower_index() {
     let mut machine = having_seen_120(&[]);
     machine.make_private();
+    machine.refuse_writes();
     let call = read_at(&mut machine, A, Reads::Newest, 119);
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Done(len_at(119)));
 }
