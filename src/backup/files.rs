@@ -5,10 +5,10 @@
 //! rebuilds the state at that position from the files, and gets the very bytes that the host would have sent.
 
 use bytes::Bytes;
-use raftmap_storage::os::SharedDir;
 use raftmap_storage::types::Position;
 
 use super::{AttemptError, run_blocking_io};
+use crate::clerk::connection::link::SharedFiles;
 use crate::kv::SnapshotChunks;
 use crate::restore::image_of_live_map;
 use crate::wire::client::BACKUP_IMAGE_PART_BYTES;
@@ -17,9 +17,10 @@ use crate::wire::client::BACKUP_IMAGE_PART_BYTES;
 pub(super) struct RebuiltImage(Box<SnapshotChunks>);
 
 impl RebuiltImage {
-    /// Rebuilds the state of the map in `dir` after the committed entry at `position`.
-    pub(super) async fn open(dir: SharedDir, position: Position) -> Result<Self, AttemptError> {
-        let rebuild = move || image_of_live_map(dir.fs(), dir.fs().path(), position);
+    /// Rebuilds the state of the map in `files` after the committed entry at `position`.
+    pub(super) async fn open(files: SharedFiles, position: Position) -> Result<Self, AttemptError> {
+        let SharedFiles { dir, memory } = files;
+        let rebuild = move || image_of_live_map(dir.fs(), dir.fs().path(), position, memory);
         let image = run_blocking_io(rebuild).await?.map_err(AttemptError::Files)?;
         Ok(Self(image.into_chunks().into()))
     }

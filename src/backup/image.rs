@@ -118,15 +118,16 @@ pub(super) struct BackupImageHandle {
 
 impl BackupImageHandle {
     /// Lets go of the image if the host of a shared map holds it, and rebuilds the same image from the map's files.
-    pub(super) async fn detach_from_host(self) -> Result<Self, AttemptError> {
+    pub(super) async fn detach_from_host(self, timeout: Duration) -> Result<Self, AttemptError> {
         let ImageContent::Held { member: BackupMemberConnection::InProcess(node), .. } = &self.content else {
             return Ok(self);
         };
-        let Some(dir) = node.shared_dir() else { return Ok(self) };
+        let Some(files) = node.shared_files() else { return Ok(self) };
 
         drop(self.content);
-        let content = ImageContent::Rebuilt(RebuiltImage::open(dir, self.header.position).await?);
-        Ok(Self { content, ..self })
+        let rebuilt = tokio::time::timeout(timeout, RebuiltImage::open(files, self.header.position)).await;
+        let image = rebuilt.map_err(|_| Error::NoAnswer { deadline: timeout })??;
+        Ok(Self { content: ImageContent::Rebuilt(image), ..self })
     }
 }
 

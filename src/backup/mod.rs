@@ -364,7 +364,7 @@ impl Clerk {
             Some(node) => hold_local_image(self, node).await?,
             None => hold_backup_image_remotely(self).await?,
         };
-        if may_read_files { held.detach_from_host().await } else { Ok(held) }
+        if may_read_files { held.detach_from_host(self.call_timeout()).await } else { Ok(held) }
     }
 
     /// Takes a backup of this client's map into a file without a name in `dir`, as [`create_unnamed`] does.

@@ -11,9 +11,7 @@ use raftmap_storage::snapshot::{SnapshotFileReader, file_name, parse_file_name};
 use raftmap_storage::types::{Entry, Position};
 use raftmap_storage::{disk_of, read_live_log};
 
-use super::snapshot::{
-    SourceReadOptions, SourceSnapshot, fits_in_memory, map_bytes_in_memory_max, table_dir,
-};
+use super::snapshot::{SourceReadOptions, SourceSnapshot, map_bytes_in_memory_max, table_dir};
 use super::source::apply_entry;
 use crate::kv::{Limits, SnapshotImage, StateMachine};
 use crate::raft::entry::BootstrapEntry;
@@ -23,9 +21,15 @@ use crate::server::io::snapshot::tables::{load_map_with_tables, snapshot_needs_t
 /// The errors are only logged, because the caller has another way to get the state.
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-/// Returns the map in `dir` as it was after the committed entry at `position`. Waits for the disk.
-pub(crate) fn image_of_live_map<F: Fs>(fs: &F, dir: &Path, position: Position) -> Result<SnapshotImage> {
-    let bytes_max = map_bytes_in_memory_max();
+/// Returns the map in `dir` as it was after the committed entry at `position`. Waits for the disk. Fails if a node
+/// with the option `memory` would not keep as much in memory as that takes.
+pub(crate) fn image_of_live_map<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    position: Position,
+    memory: Option<u64>,
+) -> Result<SnapshotImage> {
+    let bytes_max = map_bytes_in_memory_max(memory);
     let (mut map, entries) = open_start(fs, dir, position, bytes_max)?;
 
     for entry in entries {
@@ -64,13 +68,13 @@ fn open_start<F: Fs>(
     let reader = SnapshotFileReader::of_file(file, &path)?;
     let map = if snapshot_needs_tables(&reader)? {
         load_map_with_tables(&reader, tables?)?.clone_allowing_blocking_reads()
+    } else if reader.id().length > bytes_max {
+        return Err("the map does not fit into the memory of this process".into());
     } else {
-        let options = SourceReadOptions { is_loaded: fits_in_memory, progress: ProgressReporter::default() };
-        let mut snapshot = SourceSnapshot::from_backup(reader, dir, &options)?;
-        if snapshot.needs_copy_to_table() {
-            return Err("the map does not fit into the memory of this process".into());
-        }
-        snapshot.load_state_machine()?.ok_or("the snapshot is damaged")?
+        let options = SourceReadOptions { is_loaded: |_| true, progress: ProgressReporter::default() };
+        SourceSnapshot::from_backup(reader, dir, &options)?
+            .load_state_machine()?
+            .ok_or("the snapshot is damaged")?
     };
     Ok((map, entries))
 }

@@ -77,12 +77,12 @@ impl SourceReadOptions {
 /// Returns whether a node in this process would keep a map of this size in memory. This is the hard limit. Below it, a
 /// table is still preferred for a snapshot above `IN_MEMORY_SNAPSHOT_BYTES_MAX`.
 pub(super) fn fits_in_memory(bytes: u64) -> bool {
-    bytes <= SMALL_SNAPSHOT_BYTES || bytes <= map_bytes_in_memory_max()
+    bytes <= SMALL_SNAPSHOT_BYTES || bytes <= map_bytes_in_memory_max(None)
 }
 
-/// Returns the size above which a node in this process would move a map to tables.
-pub(super) fn map_bytes_in_memory_max() -> u64 {
-    TableSizeLimits::for_memory(memory::usable_memory(None)).map_bytes
+/// Returns the size above which a node in this process, with the option `memory`, would move a map to tables.
+pub(super) fn map_bytes_in_memory_max(memory: Option<u64>) -> u64 {
+    TableSizeLimits::for_memory(memory::usable_memory(memory)).map_bytes
 }
 
 /// An intact snapshot file, with intact tables if it needs any.

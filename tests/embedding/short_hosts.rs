@@ -238,6 +238,26 @@ fn a_guests_backup_equals_the_hosts_although_all_files_are_replaced_and_no_host_
 }
 
 #[test]
+fn a_guest_whose_memory_is_too_small_for_the_hosts_changes_gets_its_backup_from_the_host() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("map");
+    let host = open(&dir);
+    host.load((0..5_u32).map(|row| (row.to_string(), noise(row, 500_000)))).unwrap();
+    let guest = Map::open_with(&dir, shared().guest().memory(1 << 20)).unwrap();
+
+    // Only a backup that the host sends begins again when that host dies, and so has the last write.
+    let hosts = Mutex::new((Some(host), None));
+    let write_and_crash = move |_: Progress| {
+        let (first, second) = &mut *hosts.lock().unwrap();
+        let Some(host) = first.take() else { return };
+        host.delete("0").unwrap();
+        host.crash();
+        *second = Some(open(&dir));
+    };
+    assert_eq!(guest.backup_with_progress(home.path().join("backup"), write_and_crash).unwrap().pairs, 4);
+}
+
+#[test]
 fn a_guests_backup_of_a_damaged_table_comes_from_the_hosts_memory() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("map");

@@ -9,11 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap_net::ClientEndpoint;
-use raftmap_storage::os::SharedDir;
 use tokio::sync::mpsc;
 
 use super::driver::Connection;
-use super::link::{LocalServer, SendOutcome, ServerLink};
+use super::link::{LocalServer, SendOutcome, ServerLink, SharedFiles};
 use crate::clerk::deadline::DeadlineCountdown;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::ServerId;
@@ -39,9 +38,9 @@ pub(crate) struct LocalNodeConnection {
 }
 
 impl LocalNodeConnection {
-    /// Returns the map's directory, if the node is the host of a shared map and this client is its guest.
-    pub(crate) fn shared_dir(&self) -> Option<SharedDir> {
-        self.link.shared_dir()
+    /// Returns the map's files, if the node is the host of a shared map and this client is its guest.
+    pub(crate) fn shared_files(&self) -> Option<SharedFiles> {
+        self.link.shared_files()
     }
 
     /// Sends a request, and waits for its response until the deadline.

@@ -75,10 +75,18 @@ pub(crate) trait LocalServer: Send + Sync {
         None
     }
 
-    /// Returns the map's directory, if the server is the host of a shared map and this client is its guest.
-    fn shared_dir(&self) -> Option<SharedDir> {
+    /// Returns the map's files, if the server is the host of a shared map and this client is its guest.
+    fn shared_files(&self) -> Option<SharedFiles> {
         None
     }
+}
+
+/// The files of a shared map, as one of its guests reads them.
+#[derive(Clone)]
+pub(crate) struct SharedFiles {
+    pub(crate) dir: SharedDir,
+    /// The guest's option `memory`.
+    pub(crate) memory: Option<u64>,
 }
 
 /// An established connection to a server.

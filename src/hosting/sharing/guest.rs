@@ -24,7 +24,7 @@ use super::responses::{Claim, Responses};
 use super::stream::{FrameReader, FrameStream};
 use super::views::{ViewFetcher, ViewNeeds};
 use crate::clerk::connection::inline::WaitRunner;
-use crate::clerk::connection::link::{LocalServer, SendOutcome};
+use crate::clerk::connection::link::{LocalServer, SendOutcome, SharedFiles};
 use crate::clerk::connection::shortcuts::HostShortcuts;
 use crate::clerk::connection::view::ViewCell;
 use crate::clerk::machine::ServerClusterInfo;
@@ -137,18 +137,19 @@ impl HostConnection {
     /// As [`Greeting::exchange`], for a connection that goes on with requests.
     pub(super) async fn open(
         socket: ParentOnly<UnixStream>,
-        dir: &SharedDir,
+        files: SharedFiles,
         proof: AccessProof,
         hello: GuestHello,
     ) -> Result<Self, JoinError> {
-        let Greeting { welcome, stream, reader, .. } = Greeting::exchange(socket, dir, proof, hello).await?;
+        let Greeting { welcome, stream, reader, .. } =
+            Greeting::exchange(socket, &files.dir, proof, hello).await?;
         let link = HostLink {
             stream,
             responses: Responses::new(reader),
             prompt_requests: AtomicU64::new(0),
             view_needs: Arc::default(),
             welcome,
-            dir: dir.clone(),
+            files,
             runtime: Handle::current(),
         };
         Ok(Self { link: Arc::new(link) })
@@ -170,9 +171,9 @@ impl HostConnection {
         cell: Arc<ViewCell>,
         may_stay: bool,
     ) -> impl Future<Output = ()> + use<> {
-        let HostLink { view_needs, dir, welcome, .. } = &*self.link;
+        let HostLink { view_needs, files, welcome, .. } = &*self.link;
         boxed(
-            ViewFetcher { cell, needs: view_needs.clone(), dir: dir.clone(), welcome: *welcome }
+            ViewFetcher { cell, needs: view_needs.clone(), dir: files.dir.clone(), welcome: *welcome }
                 .run(may_stay),
         )
     }
@@ -220,8 +221,8 @@ struct HostLink {
     prompt_requests: AtomicU64,
     view_needs: Arc<ViewNeeds>,
     welcome: HostWelcome,
-    /// The map's directory, through which a backup opens its own connection.
-    dir: SharedDir,
+    /// The map's files, among which a backup finds the socket for its own connection.
+    files: SharedFiles,
     /// The runtime on which the connection of a backup runs.
     runtime: Handle,
 }
@@ -258,8 +259,8 @@ impl LocalServer for HostLink {
     /// Opens a separate connection for a backup in the background. Its responses go to `responses`.
     fn connect(&self, responses: mpsc::UnboundedSender<Response>) -> Option<Arc<dyn LocalServer>> {
         let (requests, queued) = mpsc::unbounded_channel();
-        self.runtime.spawn(boxed(relay(self.dir.clone(), queued, responses)));
-        Some(Arc::new(BackupLink { requests, dir: self.dir.clone() }))
+        self.runtime.spawn(boxed(relay(self.files.clone(), queued, responses)));
+        Some(Arc::new(BackupLink { requests, files: self.files.clone() }))
     }
 }
 
@@ -285,7 +286,7 @@ impl HostShortcuts for HostLink {
 /// The sending half of a backup's own connection. It queues the backup's requests, one at a time, for [`relay`].
 struct BackupLink {
     requests: mpsc::UnboundedSender<Request>,
-    dir: SharedDir,
+    files: SharedFiles,
 }
 
 impl LocalServer for BackupLink {
@@ -293,15 +294,17 @@ impl LocalServer for BackupLink {
         if self.requests.send(request).is_ok() { SendOutcome::Sent } else { SendOutcome::Gone }
     }
 
-    fn shared_dir(&self) -> Option<SharedDir> {
-        Some(self.dir.clone())
+    fn shared_files(&self) -> Option<SharedFiles> {
+        Some(self.files.clone())
     }
 }
 
 /// Opens a connection for a backup. It counts against the host's limit on guests, like any other connection.
-async fn connect_for_backup(dir: &SharedDir) -> Result<HostConnection, JoinError> {
+async fn connect_for_backup(files: &SharedFiles) -> Result<HostConnection, JoinError> {
+    let dir = &files.dir;
     let open = async |access| {
-        HostConnection::open(dir.connect()?, dir, dir.prove_access(access)?, GuestHello::new(false)).await
+        HostConnection::open(dir.connect()?, files.clone(), dir.prove_access(access)?, GuestHello::new(false))
+            .await
     };
 
     // A host also hangs up on a process that was paused before its hello.
@@ -320,12 +323,12 @@ async fn connect_for_backup(dir: &SharedDir) -> Result<HostConnection, JoinError
 /// Opens a connection for a backup, and passes `requests` and `responses` over it until the connection or the
 /// [`BackupLink`] ends. If the connection cannot be opened, the first request is refused with the reason.
 async fn relay(
-    dir: SharedDir,
+    files: SharedFiles,
     mut requests: mpsc::UnboundedReceiver<Request>,
     responses: mpsc::UnboundedSender<Response>,
 ) {
     let opened = tokio::select! {
-        opened = connect_for_backup(&dir) => opened,
+        opened = connect_for_backup(&files) => opened,
         () = responses.closed() => return,
     };
 

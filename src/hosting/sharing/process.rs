@@ -64,7 +64,7 @@ use super::stand_in::{self, Doorkeeper, RequestGate, StandInEnd, WaitingProgram}
 use super::succession::{Role, Succession, Vacancy};
 use super::{SESSION_OWNER, host_options};
 use crate::clerk::Clerk;
-use crate::clerk::connection::link::ConnectionListener;
+use crate::clerk::connection::link::{ConnectionListener, SharedFiles};
 use crate::hosting::following::{self, Ending};
 use crate::replica::machine::ReplicaInput;
 use crate::replica::stop::{StopReason, chain};
@@ -527,8 +527,9 @@ impl SharingProcess {
         };
 
         // Wait for the welcome. Giving up drops the handshake, and with it the socket.
+        let files = SharedFiles { dir: self.dir.clone(), memory: self.options.memory };
         let connection = tokio::select! {
-            opened = HostConnection::open(socket, &self.dir, proof, hello) => opened?,
+            opened = HostConnection::open(socket, files, proof, hello) => opened?,
             why = self.give_up_on_silent_host() => return Err(JoinError::Silent(why)),
         };
 
