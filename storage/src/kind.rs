@@ -216,7 +216,12 @@ impl PathKind {
     /// Returns the error for `dir`, which is of this kind and therefore cannot be used for `op`.
     #[doc(hidden)]
     pub fn wrong_kind_error(&self, op: &'static str, dir: &Path) -> OpenError {
-        let why = AdvisedIoError(format!("it is {self}; {}", self.advice()));
+        let why = AdvisedIoError(match self {
+            Self::Empty => {
+                "it is an empty file, and a map needs a directory; remove the file, or check the path".into()
+            }
+            _ => format!("it is {self}; {}", self.advice()),
+        });
         OpenError::Io { op, path: dir.into(), source: io::Error::new(io::ErrorKind::InvalidInput, why) }
     }
 }
