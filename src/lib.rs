@@ -188,7 +188,7 @@ pub use crate::clerk::{Turn, allow_short_wait};
 #[doc(hidden)]
 pub use crate::kv::{
     Action, DEFAULT_PRIORITY, Ending, InternalSpace, JobImport, JobRecord, JobState, LockKeys, OldQueuePart,
-    Outline, QueueKeys, QueuePart, is_internal, ttl_as_millis,
+    QueueKeys, QueuePart, is_internal, ttl_as_millis,
 };
 pub use crate::kv::{Condition, Keys, Pair, Transacted, Transaction, Versioned};
 pub use crate::node::Node;

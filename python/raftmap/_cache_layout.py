@@ -21,10 +21,10 @@ from ._backends import Location, hash_if_long
 from ._sessions import is_only_copy
 
 ALL_CACHES = "of/"
-# The kinds, in the order of their eviction: what can be computed again; what `add` has written, if it is large; what
-# `add` or `incr` has written, such as a count or the name of a lock's holder; a session that is nowhere else; a lock.
+# The kinds: what can be computed again; what `add` has written, if it is large; what `add` or `incr` has written, such as
+# a count or the name of a lock's holder; a session that is nowhere else; a lock. The leader evicts the first two by these
+# very bytes (src/kv/disposable.rs).
 COMPUTED, BULKY, ADDED, SESSION, LOCK = b"c", b"b", b"a", b"s", b"l"
-FIRST_BYTES = [COMPUTED, BULKY, ADDED + b"-0123456789", SESSION, LOCK]
 _BULKY_BYTES = 512
 
 
@@ -55,7 +55,7 @@ def unpack(data: bytes) -> Any:
 
 
 def kind_of(data: bytes) -> bytes:
-    return next((first[:1] for first in FIRST_BYTES if data[:1] in first), COMPUTED)
+    return data[:1] if data[:1].isalpha() else ADDED
 
 
 def kind_for(key: object, usual: bytes) -> bytes:

@@ -3,7 +3,6 @@
 Unlike the map's own lock, it is not renewed, and its waiters poll. In return `has_key`, `ttl` and `delete` see it.
 """
 
-import functools
 import importlib
 import threading
 import time
@@ -17,7 +16,6 @@ import raftmap
 
 from ._backends import Location, guarded
 from ._cache_layout import LOCK, Entry, unpack
-from ._eviction import evictor_of
 
 VALUE_PREFIX = "raftmap lock "
 Token = str | bytes
@@ -125,9 +123,7 @@ class CacheLock:
     @guarded
     def _try(self, token: Token) -> bool:
         entry = self._entry()
-        data = entry.pack(LOCK, _value_for(token))
-        add = functools.partial(entry.map.add, entry.key, data, ttl=self.timeout or None)
-        return evictor_of(self._location).write(add, {entry.key: data}, LOCK)
+        return entry.map.add(entry.key, entry.pack(LOCK, _value_for(token)), ttl=self.timeout or None)
 
     @guarded
     def _set_time_left(self, token: Token | None, seconds: float | None) -> None:

@@ -11,9 +11,10 @@ from collections.abc import Callable
 
 from django.conf import settings
 from django.core.cache.backends.base import default_key_func, get_key_func
+from django.core.exceptions import ImproperlyConfigured
 
 from ._backends import place_of
-from ._cache_layout import ADDED, ALL_CACHES, COMPUTED, FIRST_BYTES, LOCK, SESSION, framed, head_of
+from ._cache_layout import ADDED, ALL_CACHES, COMPUTED, LOCK, SESSION, framed, head_of
 from ._cache_lock import VALUE_PREFIX
 from ._sessions import session_prefixes
 from ._upgrade import Bytes, OldKeys
@@ -62,6 +63,19 @@ class OldEntries(OldKeys):
 
         return convert
 
+    def check(self, old: Bytes) -> None:
+        caches = self._caches()
+        if any(hides_sessions and not is_plain for _, is_plain, hides_sessions in caches):
+            return
+        for key, data in old.items():
+            if _is_login_of_unknown_cache(key, data, [prefix for prefix, is_plain, _ in caches if is_plain]):
+                raise ImproperlyConfigured(
+                    f"{self.place} has sessions that raftmap 0.8.0 stored for a cache with a KEY_FUNCTION, or with "
+                    "a colon in its KEY_PREFIX, and only a process with that cache can move them: make one call "
+                    "with that cache in CACHES and as SESSION_CACHE_ALIAS, or end those sessions by deleting "
+                    f"their keys under {self.prefix!r}"
+                )
+
     def _caches(self) -> list[tuple[str, bool, bool]]:
         """Returns each cache's prefix, whether it has Django's key function, and whether it may hide sessions."""
         caches = []
@@ -82,8 +96,19 @@ class OldEntries(OldKeys):
             for key, data in old.items()
             if (pairs := convert(key, data)) and all(new.startswith(COMPUTED) for new in pairs.values())
         )
-        moved = block(hidden._reader().survey(ALL_CACHES, FIRST_BYTES))
-        block(moved.remove_oldest(moved.totals()[:1]))
+        block(hidden._reader().cull(ALL_CACHES, COMPUTED, 0, 1, 0))
+
+
+def _is_login_of_unknown_cache(name: str, data: bytes, prefixes: list[str]) -> bool:
+    """Returns whether an entry is a session whose cache neither its name nor one of the known `prefixes` tells."""
+    if not _PICKLED_DICT.match(data):
+        return False
+    for engines_prefix, is_only_copy in session_prefixes().items():
+        if engines_prefix in name:
+            prefix, *version_and_end = name.partition(engines_prefix)[0].rsplit(":", 2)
+            is_known = len(version_and_end) == 2 and (prefix in prefixes or ":" not in prefix)
+            return is_only_copy and not is_known
+    return b"_auth_user_id" in data and name.count(":") < 2
 
 
 def _kind_of(name: str, data: bytes, hides_sessions: bool) -> bytes:

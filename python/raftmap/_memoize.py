@@ -137,9 +137,7 @@ class _Run:
 def memoize(scope: Scope[Any], ttl: Seconds, name: str | None, key: KeyFunction) -> Callable[[F], F]:
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if not isinstance(seconds, (int, float)):
-        raise TypeError(
-            "memoize needs a ttl in seconds, because nothing is evicted: write @m.memoize(ttl=300)"
-        )
+        raise TypeError("memoize needs a ttl in seconds: write @m.memoize(ttl=300)")
     if not 0 < seconds < math.inf:
         raise ValueError("a ttl must be a finite number of seconds above 0")
     if not (key is None or callable(key)):

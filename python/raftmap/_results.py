@@ -8,6 +8,7 @@ from typing import Any
 from ._scope import MISSING
 from ._values import Encoding
 
+# The leader evicts a result by this byte (src/kv/disposable.rs).
 _RESULT = b"r"
 _TICKET = b"t"
 

@@ -12,6 +12,7 @@ import re
 import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, cast
 
@@ -25,12 +26,12 @@ from django.core.exceptions import ImproperlyConfigured
 import raftmap
 
 from ._backends import F, find_location, guarded, place_of
-from ._cache_layout import ADDED, COMPUTED, Entries, Entry, is_counter, kind_for, kind_of, unpack
+from ._cache_bound import bound_of
+from ._cache_layout import ADDED, BULKY, COMPUTED, Entries, Entry, is_counter, kind_for, kind_of, unpack
 from ._cache_lock import CacheLock
 from ._cache_upgrade import OldEntries
 from ._client import log
-from ._eviction import evictor_of
-from ._sessions import UnreadSession, is_session
+from ._sessions import UnreadSession, is_only_copy, is_session
 
 _OWN_OPTIONS = {"MAX_ENTRIES", "CULL_FREQUENCY", "IGNORE_EXCEPTIONS", "SERIALIZER"}
 _PICKLE_SERIALIZER = "django_redis.serializers.pickle.PickleSerializer"
@@ -84,23 +85,23 @@ def _call(miss: object = None, **options: bool) -> Callable[[F], F]:
 class Cache(BaseCache):
     """`OPTIONS` in lower case go to `raftmap.open`, `start` or `connect`.
 
+    Entries from `set`, `set_many` and `get_or_set` are *disposable*, and so are values of more than 512 bytes from
+    `add`. The map evicts them to make space for any other write. It never evicts sessions, locks, or other entries
+    from `add` and `incr`.
+
     Caches that share a `LOCATION` are cleared, and bounded by `MAX_ENTRIES`, separately if their `KEY_PREFIX`
-    differs. `MAX_ENTRIES` has no default. Beyond it, a third of the entries go, or the share that
-    `CULL_FREQUENCY` gives. A value above 1,000 is checked only occasionally, and may be exceeded by a few percent.
+    differs. `MAX_ENTRIES` has no default, and counts only disposable entries. Beyond it, the oldest third goes, or
+    the share that `CULL_FREQUENCY` gives. A value above 1,000 is checked only occasionally, and may be exceeded by
+    a few percent.
 
-    Entries from `set`, `set_many` and `get_or_set` are evicted first, from all caches of the map, when it passes
-    75 % of its quota. Sessions and entries from `add` and `incr` are *state*. State is evicted only for other
-    state, when it passes 75 % of the space that the program's own keys leave. Large values then go before
-    counters, and sessions last. Within each kind the oldest write goes first, also for `MAX_ENTRIES`. An
-    eviction of state logs a warning.
-
-    A write that needs space waits for an eviction for up to `timeout`, or five seconds if there is none. If it is
-    dropped, then as with memcached `set` removes the old value, `add` returns `False`, and `set_many` returns the
-    key. `incr` raises instead. If the disk is so full that deletes fail too, the old value may stay.
+    If nothing is left to evict, a write is dropped. As with memcached, `set` then removes the old value, `add`
+    returns `False`, and `set_many` returns the key. `incr` and the write of a session raise instead. If the disk
+    is so full that deletes fail too, the old value may stay.
 
     A map on a path has no timeout unless you set one. The setting `DJANGO_REDIS_IGNORE_EXCEPTIONS` is the default
     for the option `IGNORE_EXCEPTIONS`. Each ignored failure is logged. A session's failures are never
-    ignored, because Django would log the user out, or confirm a logout that has not happened.
+    ignored, because Django would log the user out, or confirm a logout that has not happened. The exception
+    is a read under the engine `cached_db`, which Django then makes from its database.
 
     You can also open the map as a dict, with `raftmap.open`. The dict neither lists nor clears the cache's
     entries.
@@ -162,15 +163,26 @@ class Cache(BaseCache):
     # Reading
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
+        data = self._read(key, version)
+        self._unread = key if isinstance(data, Exception) else None
+        if isinstance(data, Exception):
+            return UnreadSession(data) if self._must_read(key) else default
+        return default if data is None else unpack(data)
+
+    def _read(self, key: Any, version: int | None) -> Any:
+        """Returns the bytes of an entry, `None` if it is absent, or the error if it is a session that cannot be read."""
         try:
-            data = self._get(key, version)
+            return self._get(key, version)
         except (raftmap.Error, OSError) as error:
             if not is_session(key):
                 raise
-            self._unread = key
-            return UnreadSession(error)
-        self._unread = None
-        return default if data is None else unpack(data)
+            if not self._must_read(key):
+                log.warning("the cache's read of a session has failed, which is ignored: %s", error)
+            return error
+
+    def _must_read(self, session: Any) -> bool:
+        """Returns whether the failed read of a session fails its request, and is not left to Django's database."""
+        return bool(is_only_copy(session)) or not self._ignores_exceptions
 
     @_call(is_read=True)
     def _get(self, key: Any, version: int | None) -> Any:
@@ -183,7 +195,10 @@ class Cache(BaseCache):
         return {given[key]: unpack(data) for key, data in self._entries().map().get_many(given).items()}
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
-        return self._get(key, version) is not None
+        data = self._read(key, version)
+        if isinstance(data, Exception) and self._must_read(key):
+            raise data
+        return isinstance(data, bytes)
 
     def ttl(self, key: Any, version: int | None = None) -> int | None:
         """Returns the seconds until `key` expires: `None` if it never does, and 0 if it is absent."""
@@ -218,10 +233,10 @@ class Cache(BaseCache):
 
     # Storing
 
-    def _write(self, write: Callable[[], Any], rows: Mapping[str, bytes], kind: bytes) -> Any:
-        """Calls `write`, which stores `rows` of this kind, and evicts for it."""
-        bound = (self._entries().head, self._max_entries, self._cull_frequency) if self._is_bounded else None
-        return evictor_of(self._location).write(write, rows, kind, bound)
+    def _keep_bound(self, written: int) -> None:
+        if self._is_bounded:
+            head = self._entries().head
+            bound_of(self._location, head, self._max_entries, self._cull_frequency).keep(written)
 
     @_call(False)
     def _store(
@@ -236,14 +251,11 @@ class Cache(BaseCache):
                 transaction.set(entry.key, data, ttl=ttl)
             return is_there
 
-        def write() -> bool:
+        try:
             if exists is None:
                 entry.map.set(entry.key, data, ttl=ttl)
-                return True
-            return entry.map.transact(replace) if exists else entry.map.add(entry.key, data, ttl=ttl)
-
-        try:
-            return bool(self._write(write, {entry.key: data}, kind_of(data)))
+            elif not (entry.map.transact(replace) if exists else entry.map.add(entry.key, data, ttl=ttl)):
+                return False
         except raftmap.NotDone as error:
             if _is_refusal(error) and kind_for(key, COMPUTED) != COMPUTED:
                 raise type(error)(f"a session of {len(data)} bytes could not be stored: {error}") from None
@@ -251,6 +263,9 @@ class Cache(BaseCache):
                 error, f"the {len(data)} bytes of {key!r:.200}", [] if exists is False else [key], version
             )
             return False
+        if kind_of(data) in (COMPUTED, BULKY):
+            self._keep_bound(1)
+        return True
 
     def _drop(self, error: raftmap.NotDone, what: str, outdated: list[Any], version: int | None) -> None:
         """Logs a refused write, and deletes the values that it was to replace. Raises any other `error`."""
@@ -282,9 +297,17 @@ class Cache(BaseCache):
             return self.add(key, value, timeout, version)
         if self._has_passed(timeout):
             return self.delete(key, version)
-        # Django reads a session before it saves it, to see that no logout has ended it. That read may have failed.
-        must_exist = xx or (self._unread is not None and key == self._unread)
-        return self._store(key, value, self._ttl(timeout), version, COMPUTED, must_exist or None)
+        if self._unread is None or key != self._unread:
+            return self._store(key, value, self._ttl(timeout), version, COMPUTED, xx or None)
+        if self._must_read(key):
+            # Django reads a session before it saves it, to see that no logout has ended it. That read has failed.
+            return self._store(key, value, self._ttl(timeout), version, COMPUTED, True)
+
+        # Django refills the cache with what its database has. A later save must not fail in silence.
+        self._unread = None
+        with suppress(raftmap.Error, OSError):
+            return self._store(key, value, self._ttl(timeout), version, COMPUTED, xx or None)
+        return False
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         if self._has_passed(timeout):
@@ -294,7 +317,7 @@ class Cache(BaseCache):
     def get_or_set(
         self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> Any:
-        """Unlike the inherited one, this does not call `add`, whose entries are evicted last."""
+        """Unlike the inherited one, this does not call `add`, whose small entries are never evicted."""
         if (value := self.get(key, self._missing_key, version)) is not self._missing_key:
             return value
         value = default() if callable(default) else default
@@ -324,7 +347,7 @@ class Cache(BaseCache):
         except raftmap.NotDone as error:
             self._drop(error, f"{len(keys)} entries", keys, version)
             return keys
-        self._write(lambda: True, rows, COMPUTED)
+        self._keep_bound(len(rows))
         return []
 
     # Changing
@@ -357,7 +380,7 @@ class Cache(BaseCache):
             return entry.map.transact(add_any_number)
 
         try:
-            return self._write(add, {entry.key: b""}, ADDED)
+            return add()
         except KeyError:
             raise ValueError(f"Key '{key}' not found") from None
 
@@ -365,11 +388,9 @@ class Cache(BaseCache):
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         if self._has_passed(timeout):
             return self.delete(key, version)
-        entry, kind = self._entry(key, version), kind_for(key, COMPUTED)
+        entry = self._entry(key, version)
         try:
-            return bool(
-                self._write(lambda: entry.map.touch(entry.key, self._ttl(timeout)), {entry.key: b""}, kind)
-            )
+            return entry.map.touch(entry.key, self._ttl(timeout))
         except raftmap.NotDone as error:
             self._drop(error, f"the new timeout of {key!r:.200}", [], version)
             return False

@@ -26,8 +26,7 @@ use crate::listing::Listing;
 use crate::lock::{Leases, Lock};
 use crate::queue::{Queue, TakenJobs};
 use crate::runtime::{Runtime, with_sockets};
-use crate::survey::Survey;
-use crate::{member, transaction, watch};
+use crate::{cull, member, transaction, watch};
 
 /// The most keys that one read can name.
 const KEYS_PER_READ: usize = 1_024;
@@ -157,9 +156,12 @@ impl Handle {
         Self { is_hidden: true, ..self.clone() }
     }
 
-    /// The call returns the survey of the keys under `prefix`. Each of `kinds` lists the first bytes of its values.
-    fn survey(&self, prefix: Key, kinds: Vec<Vec<u8>>) -> Call {
-        self.call(Length::Long, |handle| Survey::take(handle, prefix, kinds))
+    /// Calls [`cull::cull`].
+    fn cull(&self, prefix: Key, kinds: Vec<u8>, entries: usize, divisor: usize, spared: usize) -> Call {
+        let bound = cull::Bound { entries, divisor, spared };
+        self.call(Length::Long, async move |handle| {
+            Ok(cull::cull(handle.clerk(), handle.stored(prefix), &kinds, bound).await?)
+        })
     }
 
     fn get(&self, key: Key) -> Call {

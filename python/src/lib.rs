@@ -13,6 +13,7 @@ mod call;
 #[path = "../../src/cli/mod.rs"]
 mod cli;
 mod connection;
+mod cull;
 mod exit;
 mod failure;
 mod getter;
@@ -24,7 +25,6 @@ mod member;
 mod put_back;
 mod queue;
 mod runtime;
-mod survey;
 mod transaction;
 mod watch;
 
@@ -59,8 +59,6 @@ mod _native {
     use crate::run_command;
     #[pymodule_export]
     use crate::runtime::Origin;
-    #[pymodule_export]
-    use crate::survey::Survey;
     #[pymodule_export]
     use crate::transaction::Attempt;
     #[pymodule_export]

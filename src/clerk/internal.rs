@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
+use super::Clerk;
 use super::error::{Error, Result};
-use super::{Clerk, unexpected_response};
-use crate::kv::{INTERNAL_PREFIX, InternalSpace, Outline, Scan, SelectTarget, is_internal};
+use crate::kv::{INTERNAL_PREFIX, InternalSpace, Page, Scan, SelectTarget, is_internal};
 
 impl Clerk {
     /// Returns a handle whose keys are those of `space`, under this handle's prefix.
@@ -21,16 +21,13 @@ impl Clerk {
         Self { prefix: Bytes::new(), is_internal: true, ..self.clone() }
     }
 
-    /// Returns one page of `scan` as outlines, and the scan of the next page.
+    /// Returns one page of `scan` with only the first byte of each value.
     ///
     /// # Errors
     /// As [`scan`](Self::scan).
     #[doc(hidden)]
-    pub async fn outlines(&self, scan: Scan) -> Result<(Vec<Outline>, Option<Scan>)> {
-        let page = self.select_page(SelectTarget::Outlines(scan.clone())).await?;
-        let next = scan.next(&page);
-        let outlines = page.pairs.into_iter().map(Outline::decode).collect::<Option<_>>();
-        Ok((outlines.ok_or_else(|| unexpected_response(&"an outline that is too short"))?, next))
+    pub async fn outlines(&self, scan: Scan) -> Result<Page> {
+        self.select_page(SelectTarget::Outlines(scan)).await
     }
 
     /// Refuses a write of the user to `key`, which includes the handle's prefix, if that is an internal key.

@@ -25,6 +25,7 @@ use raftmap_storage::types::Index;
 use serde::{Deserialize, Serialize};
 
 use super::command_ref::CommandRef;
+use super::disposable::{VICTIMS_MAX, Victim};
 use super::limits::{LimitError, Limits};
 use super::outage::RESUMED_KEYS_MAX;
 use super::query::select::SelectedKey;
@@ -265,6 +266,12 @@ pub enum Request {
     },
     /// Convert some jobs of release 0.9.0.
     ConvertJobs,
+    /// Remove entries of caches, unless they have been written since the leader chose them.
+    Evict {
+        /// The pairs.
+        #[serde(deserialize_with = "codec::deserialize_at_most::<VICTIMS_MAX, _, _>")]
+        victims: Vec<Victim>,
+    },
 }
 
 impl Request {
@@ -280,6 +287,7 @@ impl Request {
             | Self::Resume { .. }
             | Self::ShortTick { .. }
             | Self::EndPrivateLeases { .. }
+            | Self::Evict { .. }
             | Self::ConvertJobs => None,
         }
     }
@@ -296,6 +304,7 @@ impl Request {
             | Self::ShortTick { .. }
             | Self::Cancel { .. }
             | Self::EndPrivateLeases { .. }
+            | Self::Evict { .. }
             | Self::ConvertJobs => None,
         }
     }

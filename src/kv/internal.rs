@@ -38,7 +38,7 @@ pub enum InternalSpace {
     TypedMaps = b't',
     /// The prefixes under which each member serves Redis clients.
     RedisPrefixes = b'r',
-    /// What the Python package keeps for Django, `limits` and `memoize`.
+    /// What the Python package keeps for Django, `limits` and `memoize`. Some of it is disposable.
     Python = b'p',
     /// The work queues of release 0.9.0, until they are converted.
     OldQueues = b'q',

@@ -157,6 +157,7 @@ impl StateMachine {
                     self.change(observer, |overlay| overlay.convert_old_jobs())? != Some(true);
                 Ok(ApplyOutcome::Ticked)
             }
+            Request::Evict { victims } => self.evict(&victims, observer).map(|()| ApplyOutcome::Ticked),
             Request::Cancel { owner, id } => Ok(self.cancel(owner, id)),
             Request::Transact { owner, transact: Transact { id, transaction } } => self.execute_transaction(
                 owner,

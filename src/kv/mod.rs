@@ -14,6 +14,7 @@
 //! Reads do not pass through the log (`query`). The whole state can be serialized, so that the log can be compacted
 //! (`snapshot`). A large map keeps its older pairs in the tables of an LSM tree (`layers`). The library's own keys lie
 //! where the user's ranges do not reach (`internal`). Those of `leases`, `locks` and `jobs` have steps of their own (`action`).
+//! The entries of caches may be evicted (`disposable`).
 //!
 //! # Determinism
 //!
@@ -30,6 +31,7 @@ mod cached_reply;
 mod cancellation;
 mod command;
 mod command_ref;
+pub(crate) mod disposable;
 mod encoded;
 mod expiry;
 mod internal;
@@ -67,6 +69,8 @@ pub use self::command::{
     SessionOwner, Write, WriteFingerprint,
 };
 pub(crate) use self::command_ref::{CommandRef, MapCommandKind};
+pub(crate) use self::disposable::Rank;
+pub use self::disposable::{EvictionSearch, SearchedWindow, Victim};
 pub use self::internal::{INTERNAL_PREFIX, InternalSpace, is_internal};
 pub(crate) use self::internal::{is_of_lease_lock_or_job, key_for_rights};
 pub use self::jobs::{
@@ -84,7 +88,6 @@ pub(crate) use self::overdue::HiddenKeys;
 pub use self::prefix::PrefixableKeys;
 pub use self::query::changed_keys::ChangedKeys;
 pub use self::query::history::{ChangeHistory, KeyChangeObserver, KeyEffect};
-pub use self::query::outline::Outline;
 pub use self::query::past_state::{KeptStates, PastState};
 pub use self::query::read_snapshot::{
     ReadSnapshotId, ReadSnapshotLimits, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection,

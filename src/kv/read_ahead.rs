@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 
-use super::command::{LogTime, Proposal};
+use super::command::{LogTime, Proposal, Request};
 use super::machine::StateMachine;
 use super::operation::{WriteOperation, WriteRef};
 use super::span::MultiWriteSpan;
@@ -59,8 +59,11 @@ impl<'a> ReadAheadKeys<'a> {
         if let Some((at, write)) = WriteRef::read_proposal(bytes, &self.map.limits) {
             self.add_write(at, write.operation);
         } else if let Ok(Proposal { at, request }) = Proposal::decode(bytes, &self.map.limits) {
-            // A request that is not a write names no key, but still removes expired keys.
             self.add_expiry(at, max_keys_expired_by(&request));
+            if let Request::Evict { victims } = request {
+                self.keys
+                    .extend(victims.into_iter().map(|victim| KeyLookup { key: victim.key, needs_ttl: true }));
+            }
         }
     }
 

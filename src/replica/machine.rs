@@ -88,6 +88,7 @@ use self::snapshots::install::ReceivedSnapshots;
 use self::stall::StallWatch;
 use self::status::ReplicaCounters;
 use self::turns::TransactionTurnQueue;
+use self::writes::eviction::Evictor;
 use self::writes::rounds::Rounds;
 use self::writes::spans::OpenSpan;
 use self::writes::stages::WriteLatencies;
@@ -183,6 +184,8 @@ pub struct Replica {
     expiry: LogClock,
     /// The pace of the entries that remove expired keys.
     removals: RemovalPace,
+    /// The eviction of caches' entries.
+    evictor: Evictor,
     /// The conversion of the jobs of release 0.9.0.
     job_conversion: JobConversion,
     /// Whether a client has just been promised its session, whose entry has not gone to the disk yet.
@@ -346,6 +349,7 @@ impl Replica {
             config,
             expiry,
             removals: RemovalPace::default(),
+            evictor: Evictor::default(),
             job_conversion: JobConversion::default(),
             expects_first_write: false,
             run: RunKind::Member(None),

@@ -396,6 +396,7 @@ impl<'a> Footprint<'a> {
             | Request::Cancel { .. }
             | Request::Resume { .. }
             | Request::EndPrivateLeases { .. }
+            | Request::Evict { .. }
             | Request::ConvertJobs => {}
             Request::Write { write, .. } => match &write.command {
                 Command::Put { key, .. } | Command::Delete { key } => footprint.written.push(key.clone()),

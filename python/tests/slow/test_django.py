@@ -27,7 +27,6 @@ from support import LONG_TTL, PATIENCE, Programs, command, wait_for
 
 import raftmap
 import raftmap.limits
-from raftmap._cache_layout import ALL_CACHES, FIRST_BYTES
 from raftmap.django import Cache
 
 if not settings.configured:
@@ -103,42 +102,23 @@ def test_a_crawl_evicts_the_oldest_pages_of_all_caches_and_keeps_state_and_the_p
     assert (lock.owned(), earlier.get("page"), own["own"]) == (True, None, 1)
 
 
-MIXES = {
-    "pages and short entries": lambda cache, n: (
-        cache.set(f"page{n}", PAGE),
-        cache.set(f"menu{n % 20}", 1, 60),
-    ),
-    "added pages": lambda cache, n: cache.add(f"page{n}", PAGE),
-    "sessions": lambda cache, n: cache.add(session(n), PAGE),
-    "all": lambda cache, n: (cache.set(f"p{n}", PAGE), cache.add(f"a{n}", PAGE), cache.add(session(n), PAGE)),
+CACHERS = {
+    "set": lambda cache, _: lambda n: cache.set(f"page{n}", PAGE),
+    "add": lambda cache, _: lambda n: cache.add(f"page{n}", PAGE),
+    "memoize": lambda _, own: own.memoize(LONG_TTL, name="page")(lambda n: PAGE),
 }
 
 
-@pytest.mark.parametrize("mix", MIXES)
-def test_any_mix_of_entries_leaves_space_for_the_program(small, path, mix):
-    own, used = raftmap.open(path), []
-    for number in range(2 * QUOTA // len(PAGE)):
-        MIXES[mix](small, number)
-        used.append(own.quota().used)
-    assert 0.7 * QUOTA < max(used) < 0.82 * QUOTA
+@pytest.mark.parametrize("name", CACHERS)
+def test_a_full_cache_gives_way_to_the_programs_own_data_and_keeps_its_state(small, path, name):
+    own, lock = raftmap.open(path), small.lock("job")
+    assert lock.acquire() and small.add(session(0), PAGE) and small.add("mutex", "owner")
+    assert all(map(CACHERS[name](small, own), range(3 * QUOTA // len(PAGE) // 2)))
+    assert own.quota().used > 0.65 * QUOTA
 
-
-def test_a_flood_of_one_kind_of_state_leaves_the_other_kind_and_locks(small):
-    lock = small.lock("job")
-    assert lock.acquire() and small.add(session(0), "ada") and small.add("mutex", "owner")
-    for number in range(2 * QUOTA // len(PAGE)):
-        assert small.add(f"page{number}", PAGE)
-    assert (small.get(session(0)), small.get("mutex")) == ("ada", "owner")
-    assert all(small.add(f"tries{number}", 5) for number in range(200))
-
-    for number in range(1, 2 * QUOTA // len(PAGE)):
-        assert small.add(session(number), PAGE)
-    assert (small.get(session(0)), len(small.keys("tries*")), lock.owned()) == (None, 200, True)
-
-
-def test_a_large_added_value_ends_no_session(small):
-    small.set_many(logins := {session(number): PAGE for number in range(74)})
-    assert small.add("export", "x" * 400_000) and small.get_many(logins) == logins
+    own["large"] = "x" * (QUOTA // 3)
+    own.update({f"order/{number}": PAGE for number in range(62)})
+    assert (small.get(session(0)), small.get("mutex"), lock.owned()) == (PAGE, "owner", True)
 
 
 def test_a_save_after_a_failed_read_does_not_bring_an_ended_session_back(cache_with, monkeypatch):
@@ -149,6 +129,27 @@ def test_a_save_after_a_failed_read_does_not_bring_an_ended_session_back(cache_w
     assert not cache.set(session(1), "ada") and cache.get(session(1)) is None
 
 
+def test_a_session_in_the_database_is_read_without_its_cache_but_not_saved_or_ended(cache_with, monkeypatch):
+    cache, key = cache_with(IGNORE_EXCEPTIONS=True), "django.contrib.sessions.cached_db1"
+    cache.set(key, "ada")
+    for name in "get", "set", "delete":
+        monkeypatch.setattr(raftmap.Map, name, mock.Mock(side_effect=raftmap.NotDone("no answer")))
+    monkeypatch.setattr(cache._location.map("bytes"), "get", raftmap.Map.get, raising=False)
+
+    # Django refills the cache after a miss.
+    assert (key in cache, cache.get(key), cache.set(key, "ada")) == (False, None, False)
+    strict = cache_with().get(key)
+    for call in lambda: cache.set(key, "changed"), lambda: cache.delete(key), lambda: strict["user"]:
+        with pytest.raises(raftmap.NotDone):
+            call()
+
+
+def test_a_location_that_is_an_empty_file_is_told_to_be_a_directory(cache_with, path):
+    path.touch()
+    with pytest.raises(raftmap.Error, match="an empty file, and a map needs a directory"):
+        cache_with().get("a")
+
+
 def test_a_cache_is_read_and_emptied_in_a_map_that_the_program_has_filled(cache_with, path):
     raftmap.open(path)
     command("quota", "64KiB", "--dir", path)
@@ -157,19 +158,15 @@ def test_a_cache_is_read_and_emptied_in_a_map_that_the_program_has_filled(cache_
     assert (cache.get("a"), cache.set("a", PAGE), cache.delete(session(1))) == (None, False, False)
 
 
-def test_sessions_push_out_the_pages_of_another_cache_before_any_session(small, cache_with):
+def test_sessions_push_out_the_pages_of_another_cache_and_are_then_refused(small, cache_with):
     small.set_many({f"page{number}": PAGE for number in range(70)})
-    logins = cache_with("sessions")
-    for number in range(75):
-        assert logins.add(session(number), PAGE)
-    assert len(logins.keys("*")) == 75 and len(small.keys("*")) < 5
-
-
-def test_state_stays_while_it_has_room_beside_the_programs_keys(small, path):
-    raftmap.open(path).update({f"own/{number}": PAGE for number in range(85)})
-    for number in range(12):
-        assert small.add(session(number), PAGE)
-    assert len(small.keys("*")) == 12
+    logins, stored = cache_with("sessions"), []
+    assert logins.add("tries", 5)
+    with pytest.raises(raftmap.Full, match="a session of"):
+        for key in map(session, range(2 * QUOTA // len(PAGE))):
+            assert logins.add(key, PAGE)
+            stored.append(key)
+    assert logins.keys("*") == [*stored, "tries"] and len(stored) > 100 and small.keys("*") == []
 
 
 def hashed(key, prefix, version):
@@ -188,36 +185,6 @@ def test_a_session_is_known_by_its_engine_whatever_the_key_function(small, path,
         "login/ada",
         session(1),
     ]
-
-
-def test_an_eviction_spares_an_entry_that_was_written_since_its_survey(cache_with):
-    cache = cache_with()
-    cache.set_many(dict.fromkeys("abc", 1))
-    survey = cache._entries().map()._reader().survey(ALL_CACHES, FIRST_BYTES).wait()
-    cache.set("b", 2)
-    survey.remove_oldest([(3, 0)]).wait()
-    assert cache.get_many("abc") == {"b": 2}
-
-
-def test_a_survey_counts_what_the_quota_counts(cache_with, path):
-    cache, own = cache_with(), raftmap.open(path)
-    # The first call takes a lock, whose lease may still have a key.
-    cache.get("first")
-    before = own.quota().used
-    cache.set("page", PAGE, None)
-    cache.add("tries", 0)
-    totals = cache._entries().map()._reader().survey(ALL_CACHES, FIRST_BYTES).wait().totals()
-    assert [count for count, _ in totals] == [1, 0, 1, 0, 0]
-    assert sum(size for _, size in totals) == own.quota().used - before
-
-
-def test_of_more_writes_than_a_survey_tells_apart_the_oldest_go(cache_with):
-    cache, keys = cache_with(), random.Random(1).sample(list(map(str, range(5000))), 5000)
-    for key in keys:
-        cache.set(key, 1)
-    survey = cache._entries().map()._reader().survey(ALL_CACHES, FIRST_BYTES).wait()
-    assert survey.remove_oldest([(2001, 0)]).wait()[0] == 2001
-    assert not cache.get_many(keys[:1990]) and len(cache.get_many(keys[2010:])) == 2990
 
 
 def test_a_crawl_leaves_space_for_the_program_and_for_another_cache(small, path):
@@ -244,17 +211,15 @@ def test_a_refused_write_of_any_kind_evicts_and_succeeds(small, path):
         "incr": lambda: small.incr("n" * 200, ignore_key_check=True) == 1,
         "session": lambda: small.set(session(1), PAGE),
     }
-    own = raftmap.open(path)
+    small.set_many({f"page{number}": PAGE for number in range(40)}, LONG_TTL)
     for name, write in writes.items():
-        own.clear()
-        small.set_many({f"page{number}": PAGE for number in range(40)}, 250)
-        keys = fill(path)
-        assert write() and set(own) == keys, name
+        command("quota", str(raftmap.open(path).quota().used), "--dir", path)
+        assert write(), name
 
 
 def test_with_nothing_to_evict_a_page_is_dropped_with_its_old_value_and_a_log_line(small, path, caplog):
     small.set(session(1), "ada")
-    small.set("page", "old")
+    small.add("page", "old")
     fill(path)
     assert (small.set("page", PAGE), small.add("new", PAGE)) == (False, False)
     assert small.set_many({"many": PAGE}) == ["many"]
@@ -262,18 +227,8 @@ def test_with_nothing_to_evict_a_page_is_dropped_with_its_old_value_and_a_log_li
     assert sum("has dropped" in line for line in caplog.messages) == 3
 
 
-def test_a_cache_that_is_full_of_sessions_evicts_the_oldest_for_a_new_one(small):
-    count = 3 * QUOTA // len(PAGE) // 2
-    for number in range(count):
-        assert small.add(session(number), PAGE, LONG_TTL + 10 * number)
-    left = sorted(small.get_many(map(session, range(count))))
-    assert left == list(map(session, range(count - len(left), count))) and len(left) > 0.65 * QUOTA / len(
-        PAGE
-    )
-
-
-def test_sessions_make_space_for_a_new_one_under_a_lowered_quota(small, path):
-    small.set_many({session(number): PAGE for number in range(20)})
+def test_pages_make_space_for_a_session_under_a_lowered_quota(small, path):
+    small.set_many({f"page{number}": PAGE for number in range(20)})
     command("quota", "256KiB", "--dir", path)
     assert small.add(session(99), PAGE) and len(small.keys("*")) >= 8
 
@@ -281,15 +236,6 @@ def test_sessions_make_space_for_a_new_one_under_a_lowered_quota(small, path):
 def test_writers_that_are_refused_together_all_get_their_space(small, path):
     with ThreadPoolExecutor(16) as pool:
         assert all(pool.map(lambda number: small.set(f"page{number}", PAGE * 10), range(100)))
-
-
-def test_no_session_is_evicted_in_vain_if_other_keys_exceed_the_quota(small, path):
-    raftmap.open(path)["own"] = PAGE * 10
-    small.set_many(kept := {session(number): PAGE for number in range(20)})
-    command("quota", "64KiB", "--dir", path)
-    with pytest.raises(raftmap.Full, match=r"a session of 20\d\d\d bytes"):
-        small.add(session(99), PAGE)
-    assert small.get_many(kept) == kept
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can mount a small disk")
@@ -334,7 +280,7 @@ def test_max_entries_bounds_one_prefix_and_spares_its_sessions(cache_with):
     pages.set_many(sessions := {session(number): 1 for number in range(40)}, 100)
     for number in range(60):
         pages.set(f"page{number}", 1)
-        assert 41 <= len(pages.keys("*")) <= 50 and pages.has_key(f"page{number}")
+        assert min(number + 1, 34) <= len(pages.keys("page*")) <= 50 and pages.has_key(f"page{number}")
     assert (pages.get_many(sessions), other.get_many(of_other)) == (sessions, of_other)
 
 
@@ -573,20 +519,24 @@ def test_in_an_outage_calls_are_not_sent_and_may_be_ignored_until_the_map_answer
                 lenient.set_many({"n": 9}),
             )
         assert misses == (7, {}, False, ["n"]) and sum("ignored" in line for line in caplog.messages) == 4
+        unread = lenient.get(session(1))
+        calls = [
+            functools.partial(bool, unread),
+            functools.partial(operator.getitem, unread, "user"),
+            functools.partial(getattr, unread, "get"),
+            functools.partial(pickle.dumps, unread),
+            functools.partial(lenient.has_key, session(1)),
+        ]
         for key in session(1), "django.contrib.sessions.cached_db1":
-            unread = lenient.get(key)
-            for call in (
+            calls += [
                 functools.partial(lenient.add, key=key, value="ada"),
                 functools.partial(lenient.set, key, "ada"),
                 functools.partial(lenient.delete, key),
                 functools.partial(lenient.delete_many, {key}),
-                functools.partial(bool, unread),
-                functools.partial(operator.getitem, unread, "user"),
-                functools.partial(getattr, unread, "get"),
-                functools.partial(pickle.dumps, unread),
-            ):
-                with pytest.raises(raftmap.Timeout):
-                    call()
+            ]
+        for call in calls:
+            with pytest.raises(raftmap.Timeout):
+                call()
         with pytest.raises(raftmap.Timeout):
             lock.release()
         # Each new thread or request constructs its cache, also for a page that does not use it.

@@ -54,7 +54,7 @@ pub enum SelectTarget {
     PageBack(Scan),
     /// A page of pairs whose values are left empty. Requires client protocol 5.
     KeyPage(Scan),
-    /// A page of outlines.
+    /// A page with only the first byte of each value.
     Outlines(Scan),
 }
 

@@ -41,10 +41,12 @@ const COUNTER_VALUE_DIGITS_MAX: u64 = 20;
 const KEY_COPIES_PER_ACTION: usize = 7;
 const ACTION_FOOTPRINT_BYTES: u64 = 864;
 
-/// Returns the footprint of one pair.
-pub(in crate::kv) fn pair_footprint(key: &[u8], value: &[u8], has_ttl: bool) -> u64 {
-    let of_ttl = if has_ttl { TTL_FOOTPRINT_BYTES + KEY_COPIES_PER_TTL * key.len() as u64 } else { 0 };
-    PAIR_FOOTPRINT_BYTES + (key.len() + value.len()) as u64 + of_ttl
+/// Returns the footprint of one pair with a TTL.
+pub(in crate::kv) fn pair_footprint(key: &[u8], value: &[u8]) -> u64 {
+    PAIR_FOOTPRINT_BYTES
+        + TTL_FOOTPRINT_BYTES
+        + (1 + KEY_COPIES_PER_TTL) * key.len() as u64
+        + value.len() as u64
 }
 
 /// What a write would do to [`StateMachine::footprint`] if it were applied next and its conditions were met. Sizes are in bytes.
@@ -275,6 +277,7 @@ impl StateMachine {
             | Request::Cancel { .. }
             | Request::Resume { .. }
             | Request::EndPrivateLeases { .. }
+            | Request::Evict { .. }
             | Request::ConvertJobs => {}
         }
 

@@ -16,12 +16,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::footprint::pair_footprint;
 use super::page::LEAF_PAGE_BYTES_MAX;
 use super::tree::PairTree;
 use super::ttl::Ttls;
 use crate::codec::octets;
 use crate::kv::command::Reply;
 use crate::kv::command_ref::{CommandRef, MapCommandKind};
+use crate::kv::disposable::Rank;
 use crate::kv::internal::is_internal;
 use crate::kv::layers::{FoundPair, ReadResult, StorageLayers};
 use crate::kv::limits::Limits;
@@ -56,6 +58,8 @@ pub(in crate::kv) struct PairStore {
     pub(in crate::kv) bytes: u64,
     /// The TTLs. Only a key that exists has a TTL.
     pub(in crate::kv) ttls: Arc<Ttls>,
+    /// The bytes of the disposable pairs of each rank that were stored since the map was loaded. This is not replicated state.
+    pub(in crate::kv) disposable_bytes_stored: [u64; Rank::ALL.len()],
     /// The expired keys that reads treat as absent. This is not replicated state.
     pub(in crate::kv) hidden: Option<HiddenKeys>,
 }
@@ -178,6 +182,10 @@ impl PairStore {
         // If the tree did not have the key, an older layer may.
         if let Some(layers) = &mut self.layers {
             replaced = layers.on_pair_stored(pair, replaced)?;
+        }
+
+        if let Some(rank) = Rank::of(pair.key, pair.value) {
+            self.disposable_bytes_stored[rank as usize] += pair_footprint(pair.key, pair.value);
         }
 
         self.bytes += pair.value.len() as u64;

@@ -71,7 +71,10 @@ pub(in crate::kv) fn max_keys_expired_by(request: &Request) -> usize {
     match request {
         Request::Tick => KEYS_EXPIRED_PER_TICK_MAX,
         Request::ShortTick { keys_max } => KEYS_EXPIRED_PER_TICK_MAX.min((*keys_max).into()),
-        Request::Resume { .. } | Request::EndPrivateLeases { .. } | Request::ConvertJobs => 0,
+        Request::Resume { .. }
+        | Request::EndPrivateLeases { .. }
+        | Request::Evict { .. }
+        | Request::ConvertJobs => 0,
         Request::Transact { transact, .. } => KEYS_EXPIRED_PER_WRITE_MAX + transact.transaction.steps.len(),
         Request::Open { .. } | Request::Close { .. } | Request::Write { .. } | Request::Cancel { .. } => {
             KEYS_EXPIRED_PER_WRITE_MAX

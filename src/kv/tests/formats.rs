@@ -206,6 +206,8 @@ fn damaged_proposals_are_refused_or_harmless() {
 fn actions_match_their_golden_bytes() {
     assert_golden_bytes(proposal(Request::EndPrivateLeases { spares: true }), "fbe803 08 01");
     assert_golden_bytes(proposal(Request::ConvertJobs), "fbe803 09");
+    let victims = vec![Victim { key: bytes("k"), version: 7 }];
+    assert_golden_bytes(proposal(Request::Evict { victims }), "fbe803 0a 01 016b 07");
 
     let check = |action, expected: &str| {
         let step = Transaction::new().perform(action, bytes("k"), bytes("v"));

@@ -194,6 +194,7 @@ impl Replica {
             has_failed_write: self.is_disk_full(),
             is_returning_space: self.is_returning_space(),
         };
-        node.explain(now, refusal, stores_values)
+        let refusal = node.explain(now, refusal, stores_values);
+        self.evict_for_disk(now, refusal)
     }
 }

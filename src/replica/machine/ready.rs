@@ -151,6 +151,7 @@ impl Replica {
         self.maybe_snapshot(effects);
         self.maintain_tables(effects);
         self.advance_job_conversion(now);
+        self.advance_eviction(now, effects);
         self.answer_reads(now, effects);
     }
 
@@ -163,13 +164,15 @@ impl Replica {
                 && self.cold_reads.has_idle_reader(self.tables.sizes().readers));
 
         // In this order: entries can be applied; a compaction can go on; reads can be answered; a watch has changes
-        // to report; a new leader can ask for the time; jobs are being converted; damage has led to a no-op.
+        // to report; a new leader can ask for the time; jobs are being converted; an eviction goes on; damage has led to a no-op.
         self.raft.has_entries_to_apply()
             || self.compaction.has_work_left(&self.tables, &self.raft)
             || (has_reads && !self.holds_back_reads())
             || self.watches.has_woken()
             || self.may_ask_for_time()
             || (self.is_converting_jobs() && self.raft.has_ready())
+            || self.can_search_for_victims()
+            || (self.evictor.is_running() && self.raft.has_ready())
             || (self.tables.damage().is_some() && self.is_sole_member() && self.raft.has_ready())
     }
 

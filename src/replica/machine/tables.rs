@@ -202,6 +202,9 @@ impl Replica {
             TableEvent::GrowthMeasured(job_id, result) => {
                 self.on_cold_quota_check(now, job_id, result, effects)
             }
+            TableEvent::WindowSearched(search, result) => {
+                self.on_window_searched(now, &search, result, effects)
+            }
             TableEvent::Merged(inputs, merged) => self.on_merged(inputs, merged, effects),
             TableEvent::Scrubbed(result) => self.on_scrubbed(result, effects),
             TableEvent::CopyLoaded(result) => self.on_copy_loaded(result, effects),

@@ -283,6 +283,7 @@ fn keys_being_measured(cold_reads: &ColdReads) -> KeySet {
             | kv::Request::Cancel { .. }
             | kv::Request::Resume { .. }
             | kv::Request::EndPrivateLeases { .. }
+            | kv::Request::Evict { .. }
             | kv::Request::ConvertJobs => {}
         }
     }

@@ -10,7 +10,7 @@
 //!    entry, a [span](crate::kv::span) ([`spans`]).
 //! 4. It waits among the pending requests until its entry is applied, and its client is then sent the outcome.
 //!
-//! A write that fails a check gets a [`Refusal`] and does not enter the log.
+//! A write that fails a check gets a [`Refusal`] and does not enter the log. A lack of space first leads to an [`eviction`].
 //!
 //! Each write belongs to a client's [session](crate::kv::session), so a retry is answered without being applied twice.
 //!
@@ -24,6 +24,7 @@
 //! This module also proposes a leader's final log time.
 
 mod bounds;
+pub(super) mod eviction;
 pub(super) mod rounds;
 pub(super) mod spans;
 pub(super) mod stages;
@@ -147,6 +148,7 @@ impl Replica {
             | kv::Request::Cancel { .. }
             | kv::Request::Resume { .. }
             | kv::Request::EndPrivateLeases { .. }
+            | kv::Request::Evict { .. }
             | kv::Request::ConvertJobs => return,
         };
         let queued = QueuedWriteRequest { origin, writes };
@@ -277,7 +279,7 @@ impl Replica {
         self.check_resources_for_write()?;
         // Reserve the write's growth within the bounds. If measuring it needs the disk, a job does that, and the write
         // returns through `propose_after_quota_check`.
-        let reservation = match self.check_bounds(write, measured) {
+        let reservation = match self.check_bounds(write, measured.as_ref()) {
             Ok(Verdict::Fits(reservation)) => Some(reservation),
             Ok(Verdict::ChangesNothing) => None,
             Ok(Verdict::NeedsMeasurement) => {
@@ -290,7 +292,7 @@ impl Replica {
                 self.end_turn_of_commit(origin, effects);
                 return Ok(());
             }
-            Err(refusal) => return Err(refusal),
+            Err(refusal) => return Err(self.evict_for_quota(now, refusal, write, measured)),
         };
 
         let at = self.log_time_for_write(now, effects)?;
@@ -318,7 +320,7 @@ impl Replica {
         }
 
         let position = if self.is_disk_full() {
-            self.append_cancellation_on_full_disk(proposal.request, effects)?
+            self.append_on_full_disk(proposal.request, effects)?
         } else {
             self.check_resources_for_write()?;
             self.append_entry(encode_proposal(&proposal, self.map.limits())?, effects)?

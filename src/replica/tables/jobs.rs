@@ -16,7 +16,9 @@ use raftmap_storage::table::{DiskUsage, Table, TableDir, TombstonePolicy};
 use super::apply::{AppliedEntryBatch, ApplyBatch, ApplyBatchError};
 use super::damage::TableDamage;
 use super::reads::{ReadBatch, ReadOutcome, announce_lookups};
-use crate::kv::{self, FootprintGrowth, FrozenTree, ReadResult, ResidentCopy, StateMachine};
+use crate::kv::{
+    self, EvictionSearch, FootprintGrowth, FrozenTree, ReadResult, ResidentCopy, SearchedWindow, StateMachine,
+};
 use crate::replica::effects::ReplicaInput;
 use crate::replica::stop::{StopReason, chain};
 
@@ -40,6 +42,15 @@ pub enum TableJob {
         map: Box<StateMachine>,
         /// The write to measure.
         request: kv::Request,
+    },
+    /// Search a window for pairs to evict, and report [`TableEvent::WindowSearched`]. One such job runs at a time.
+    FindVictims {
+        /// A clone of the map whose reads may wait for the disk.
+        map: Box<StateMachine>,
+        /// What to look for.
+        search: EvictionSearch,
+        /// The footprint to free.
+        bytes: u64,
     },
     /// Merge tables into one, and report [`TableEvent::Merged`]. At most two merges run at a time.
     Merge {
@@ -98,6 +109,8 @@ pub enum TableEvent {
     Read(u64, Vec<ReadOutcome>),
     /// The id of a [`TableJob::MeasureGrowth`], and its result.
     GrowthMeasured(u64, ReadResult<FootprintGrowth>),
+    /// The search of a [`TableJob::FindVictims`], and its result.
+    WindowSearched(EvictionSearch, ReadResult<SearchedWindow>),
     /// The inputs of a [`TableJob::Merge`], and its output. The output is `None` if the merge has failed, as for lack
     /// of space.
     Merged(Vec<Table>, Option<Table>),
@@ -154,6 +167,10 @@ impl TableJob {
             }
             Self::MeasureGrowth { job_id, map, request } => {
                 TableEvent::GrowthMeasured(job_id, map.growth_of(&request))
+            }
+            Self::FindVictims { map, search, bytes } => {
+                let result = map.find_victims(&search, bytes);
+                TableEvent::WindowSearched(search, result)
             }
             Self::Merge { inputs, recorded_index, tombstones } => {
                 match dir.merge(&inputs, recorded_index, tombstones, runner.merge_pacer()) {

@@ -5,7 +5,7 @@ use raftmap_storage::table::DiskUsage;
 use super::members::{bootstrapped_cluster, cluster_with_config};
 use super::*;
 use crate::kv::{Action, IfTaken, LeaseTerms, LockKeys};
-use crate::kv::{Condition, Keys, Transact, Transaction};
+use crate::kv::{Condition, EvictionSearch, InternalSpace, Keys, Rank, Scan, Transact, Transaction};
 use crate::raft::membership::request::AdminRequest;
 use crate::replica::tables::sizes::TableSizeLimits;
 use crate::replica::tables::sizes::automatic_quota;
@@ -392,4 +392,91 @@ fn a_small_disk_and_not_the_memory_is_named_once_the_map_has_outgrown_that_memor
     writer.world.run_ticks(1);
     let set_by = writer.world.nodes[writer.leader].0.quota().set_by;
     assert_eq!(set_by, Some(QuotaSource::Disk { id: Some(id.0), space: 2_400 }));
+}
+
+impl QuotaFixture {
+    /// Stores a value of 1,000 bytes, which begins with `kind`, among the Python package's keys.
+    fn put_entry(&mut self, name: &str, kind: u8) {
+        let put = Transaction::new().put(InternalSpace::Python.key(name.as_bytes()), [kind; 1_000]);
+        self.commit_patiently(put).expect("it fits");
+    }
+
+    /// Retries after `Busy`, as a client does.
+    fn commit_patiently(&mut self, transaction: Transaction) -> Result<ResponseBody, Refusal> {
+        let request = self.transaction_request(transaction);
+        let mut responses = (0..100).map(|_| self.world.call(self.leader, request.clone()));
+        responses.find(|response| *response != Err(Refusal::Busy)).expect("the eviction has an end")
+    }
+
+    /// The names of the Python package's keys, which all members must agree on.
+    fn entries(&mut self) -> Vec<String> {
+        self.world.run_ticks(20);
+        let digest = self.world.nodes[self.leader].0.map().digest().unwrap();
+        assert!(self.world.nodes.iter().all(|node| node.0.map().digest().unwrap() == digest));
+
+        let all = Scan::prefix(InternalSpace::Python.key(b""));
+        let pairs = self.world.nodes[self.leader].0.map().scan(&all).unwrap().pairs;
+        let name = |key| String::from_utf8_lossy(InternalSpace::Python.name_in(key).unwrap()).into_owned();
+        pairs.iter().map(|pair| name(&pair.key)).collect()
+    }
+}
+
+#[test]
+fn a_write_beyond_the_quota_evicts_by_rank_and_age_and_never_state() {
+    let mut writer = QuotaFixture::with_quota(12_000);
+    for (name, kind) in [("session", b's'), ("count", b'7'), ("lock", b'l'), ("large", b'b')] {
+        writer.put_entry(name, kind);
+    }
+    writer.put_entry("result", b'r');
+    writer.put_entry("page", b'c');
+    writer.commit(Transaction::new().put("own", [b'c'; 1_000])).unwrap();
+
+    let mut grow_to = |length| {
+        let response = writer.commit_patiently(Transaction::new().put("growing", vec![0; length]));
+        (response.is_ok(), writer.entries().join(" "))
+    };
+    assert_eq!(grow_to(13_000), (false, "count large lock page result session".into()), "it can never fit");
+    assert_eq!(grow_to(4_800), (true, "count large lock session".into()), "the mark takes the last page");
+    assert_eq!(grow_to(7_000), (true, "count lock session".into()));
+    assert_eq!(grow_to(8_000), (false, "count lock session".into()));
+
+    // Whatever was stored since the last search is too little, so no page goes in vain.
+    writer.put("growing", 0).unwrap();
+    writer.put_entry("page", b'c');
+    assert!(matches!(writer.put("growing", 9_000), Err(Refusal::AtQuota { .. })));
+    writer.commit_patiently(Transaction::new().put("growing", [0; 7_000])).expect("the page gives way");
+    assert_eq!(writer.used_bytes() / 1_000, 11);
+}
+
+#[test]
+fn a_growing_cache_stays_below_the_warning_and_keeps_its_newest_entries() {
+    let mut writer = QuotaFixture::with_quota(60_000);
+    let names = Vec::from_iter((0..100).rev().map(|number| format!("{number:02}")));
+    for name in &names {
+        writer.put_entry(name, b'c');
+        assert!(writer.used_bytes() < 48_000);
+    }
+
+    let left = writer.entries();
+    assert!(left.len() > 35 && left.iter().eq(names.iter().rev().take(left.len())), "{left:?}");
+}
+
+#[test]
+fn a_page_behind_a_whole_window_of_sessions_is_evicted() {
+    let mut writer = QuotaFixture::with_memory([1 << 30; 3]);
+    for batch in 0..9 {
+        let key = |number: u32| InternalSpace::Python.key(format!("a{batch}{number:03}").as_bytes());
+        writer.commit((0..1_000).fold(Transaction::new(), |all, number| all.put(key(number), "s"))).unwrap();
+    }
+    writer.put_entry("page", b'c');
+    let search = EvictionSearch { after: None, rank: Rank::Computed, through: u64::MAX };
+    let first = writer.world.nodes[writer.leader].0.map().find_victims(&search, 1).unwrap();
+    assert!(first.victims.is_empty(), "one search does not read the whole map");
+
+    let used = writer.used_bytes();
+    writer.set_quota(Some(used));
+    writer.commit_patiently(Transaction::new().put("a", [0; 900])).expect("the page gives way");
+    let refused = writer.commit_patiently(Transaction::new().put("b", [0; 900]));
+    assert!(matches!(refused, Err(Refusal::AtQuota { .. })), "{refused:?}");
+    assert_eq!(writer.world.nodes[writer.leader].0.map().len_with_internal(), 9_001);
 }

@@ -127,7 +127,9 @@ impl TableThreads {
         let pool = match job {
             Some(TableJob::Apply(_)) => &self.0.apply,
             Some(TableJob::Read { batch, .. }) if batch.is_scan() => &self.0.page_reads,
-            Some(TableJob::Read { .. } | TableJob::MeasureGrowth { .. }) => &self.0.reads,
+            Some(TableJob::Read { .. } | TableJob::MeasureGrowth { .. } | TableJob::FindVictims { .. }) => {
+                &self.0.reads
+            }
             Some(
                 TableJob::Merge { .. }
                 | TableJob::Sweep { .. }

@@ -171,6 +171,7 @@ impl World {
             BackgroundJob::Tables(
                 TableJob::Read { .. }
                 | TableJob::MeasureGrowth { .. }
+                | TableJob::FindVictims { .. }
                 | TableJob::DropTree(_)
                 | TableJob::DropCopy(_),
             )

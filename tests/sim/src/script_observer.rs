@@ -87,6 +87,7 @@ impl ScriptObserver {
             | Request::ShortTick { .. }
             | Request::Resume { .. }
             | Request::EndPrivateLeases { .. }
+            | Request::Evict { .. }
             | Request::ConvertJobs => None,
         }
     }

@@ -69,7 +69,10 @@ impl Model {
         let most = match &proposal.request {
             Request::Tick => 1_024,
             Request::ShortTick { keys_max } => usize::from(*keys_max).min(1_024),
-            Request::Resume { .. } | Request::EndPrivateLeases { .. } | Request::ConvertJobs => 0,
+            Request::Resume { .. }
+            | Request::EndPrivateLeases { .. }
+            | Request::Evict { .. }
+            | Request::ConvertJobs => 0,
             Request::Transact { transact, .. } => 1 + transact.transaction.parts().1.len(),
             Request::Open { .. } | Request::Close { .. } | Request::Write { .. } | Request::Cancel { .. } => {
                 1
@@ -80,6 +83,7 @@ impl Model {
             Request::Tick | Request::ShortTick { .. } | Request::Resume { .. } | Request::ConvertJobs => {
                 ApplyOutcome::Ticked
             }
+            Request::Evict { .. } => unreachable!("only a leader's search makes this request"),
             Request::EndPrivateLeases { spares } => {
                 self.entry().end_private_leases(*spares);
                 ApplyOutcome::Ticked

@@ -32,7 +32,7 @@ use crate::wire::quota::Quota;
 
 /// The quota is updated at every tick. With up to this many voters, that allocates nothing.
 const USUAL_VOTERS_MAX: usize = 7;
-/// The most cancellations that a leader appends while its disk stays full. Each takes less than 100 bytes.
+/// The most cancellations and evictions that a leader appends while its disk stays full.
 const WRITE_CANCELLATIONS_ON_FULL_DISK_MAX: u32 = 4_096;
 
 impl Replica {
@@ -49,10 +49,10 @@ impl Replica {
     pub(super) fn check_bounds(
         &mut self,
         write: WriteRef<'_>,
-        measured: Option<FootprintGrowth>,
+        measured: Option<&FootprintGrowth>,
     ) -> Result<Verdict, Refusal> {
         let view = self.bounds_view(&self.map);
-        self.bounds.check(&view, write, measured)
+        self.bounds.check(&view, write, measured.cloned())
     }
 
     /// Recomputes the automatic quota, and the other limits that depend on the voters' memory and disks.
@@ -175,10 +175,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Appends a cancellation, even beyond the log's size bound, if it fits into the log's existing files.
-    pub(super) fn append_cancellation_on_full_disk(
+    /// Appends a cancellation or an eviction, even beyond the log's size bound, if it fits into the log's existing files.
+    pub(super) fn append_on_full_disk(
         &mut self,
-        cancellation: Request,
+        request: Request,
         effects: &mut impl ReplicaEnvironment,
     ) -> Result<Position, Refusal> {
         if self.cancellations_on_full_disk >= WRITE_CANCELLATIONS_ON_FULL_DISK_MAX
@@ -190,8 +190,7 @@ impl Replica {
 
         // Keep the log time as it is, because nothing may expire on a full disk.
         self.propose_open_span(effects);
-        let payload =
-            encode_proposal(&Proposal { at: self.map.log_time(), request: cancellation }, self.map.limits())?;
+        let payload = encode_proposal(&Proposal { at: self.map.log_time(), request }, self.map.limits())?;
         let position = self.raft.propose_ignoring_log_bound(payload).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader_refusal(),
             ProposeError::Busy { .. }

@@ -1,7 +1,7 @@
 //! Writes at the quota whose growth a job measures on the disk, while the map and the turns of transactions move on.
 
 use super::*;
-use crate::kv::{Condition, SelectedKey, Transacted};
+use crate::kv::{Condition, InternalSpace, SelectedKey, Transacted};
 use crate::wire::turn::{TransactionTurnId, TransactionTurnKeys, TransactionTurnRequest};
 
 impl TableCluster {
@@ -125,4 +125,39 @@ fn a_write_does_not_pass_the_quota_by_a_measurement_that_another_write_has_outda
         assert_eq!(large.replica(large.leader).quota().used, quota);
         assert!(matches!(large.take_response(late), Some(Err(_))));
     }
+}
+
+#[test]
+fn an_eviction_from_tables_spares_a_key_that_was_written_since_its_search() {
+    let mut large = TableCluster::of_three();
+    let [page, login] = [&b"page"[..], b"login"].map(|name| InternalSpace::Python.key(name));
+    large.send_numbered(Transaction::new().put(&page, [b'c'; 200]).put(&login, [b'c'; 200]));
+    large.run_all_jobs();
+    large.fill_tree();
+    large.run_ticks_and_jobs(10);
+    let used = large.replica(large.leader).quota().used;
+    large.send_to_leader(RequestBody::AdminRequest(AdminRequest::Quota(Some(used))));
+    large.run_ticks_and_jobs(20);
+
+    let is_search = |job: &BackgroundJob| matches!(job, BackgroundJob::Tables(TableJob::FindVictims { .. }));
+    let write = |large: &mut TableCluster, transaction| {
+        let request = large.send_numbered(transaction);
+        while let Some(job) = large
+            .take_job(large.leader, |job| !matches!(job, BackgroundJob::Tables(TableJob::FindVictims { .. })))
+        {
+            large.run_job(large.leader, job);
+        }
+        large.take_response(request).expect("it has a response")
+    };
+    let own = Transaction::new().put("own", [0; 200]);
+    assert_eq!(write(&mut large, own.clone()), Err(Refusal::Busy));
+    let search = large.take_job(large.leader, is_search).expect("a job reads the tables");
+
+    write(&mut large, Transaction::new().put(&login, [b's'; 200])).expect("it has the same size");
+    large.run_job(large.leader, search);
+    large.run_ticks_and_jobs(20);
+    write(&mut large, own).expect("the page has given way");
+
+    let map = large.replica(large.leader).map().clone_allowing_blocking_reads();
+    assert_eq!([page, login].map(|key| map.get(&key).unwrap().is_some()), [false, true]);
 }
