@@ -24,7 +24,7 @@ _URL = re.compile(r"[a-z][a-z0-9+.-]*://|unix:/", re.IGNORECASE)
 _MEMBER_OPTIONS = "id", "members", "listen", "memory", "allow_ephemeral_storage"
 # A map's keys have up to 4,096 bytes, with their prefix.
 _KEY_BYTES_MAX = 2048
-# The seconds that a call may spend on making space, if the map has no timeout.
+# The seconds that a call may take, if the map has no timeout.
 _PATIENCE_SECONDS = 5.0
 
 # Frameworks make a backend for each thread or request, and the last handle would close the map.
@@ -152,7 +152,7 @@ def guarded(method: F, *, is_read: bool = False) -> F:
             location.outage.check()
         try:
             if not location.upgrade.is_done:
-                location.upgrade.finish(location.map("bytes", "newest"))
+                location.upgrade.finish(functools.partial(location.map, "bytes"))
             return method(self, *arguments, **named)
         except raftmap.Error as error:
             if location.lack and is_outage(error) and location.lack not in str(error):

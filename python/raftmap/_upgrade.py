@@ -34,6 +34,9 @@ class OldKeys:
         """Returns a function that gives the hidden pairs for an old pair, or `None` for one of the program's own."""
         raise NotImplementedError
 
+    def check(self, old: Bytes) -> None:
+        """Raises if this process would move an only copy to where its owner does not look."""
+
     def make_space(self, old: Bytes, hidden: Bytes) -> None:
         """Removes what can be computed again."""
 
@@ -46,16 +49,24 @@ class Upgrade:
         self._keys = keys
         self._has_made_space = False
 
-    def finish(self, hidden: Bytes) -> None:
-        """Moves the old keys to `hidden`, unless that is done. Raises `Full` if the quota has no space for it."""
-        old: Bytes = raftmap.Map(hidden._client, "bytes", self._keys.prefix)
+    def finish(self, hidden_with: Callable[[str | None], Bytes]) -> None:
+        """Moves the old keys, unless that is done. Raises `Full` if the quota has no space for it.
+
+        `hidden_with` returns the hidden keys with these `reads`, or for `None` with the backend's own.
+        """
+        # A move is never undone, so a read that needs no leader can prove it.
+        hidden = hidden_with(None)
         if _is_moved(hidden):
             self.is_done = True
         elif hidden._client.read_only:
-            self._check_nothing_to_move(old)
+            self._check_nothing_to_move(self._old_keys(hidden))
         else:
-            self._move_with_lock(old, hidden)
+            hidden = hidden_with("newest")
+            self._move_with_lock(self._old_keys(hidden), hidden)
             self.is_done = True
+
+    def _old_keys(self, hidden: Bytes) -> Bytes:
+        return raftmap.Map(hidden._client, "bytes", self._keys.prefix)
 
     def _check_nothing_to_move(self, old: Bytes) -> None:
         convert = self._keys.converter(old)
@@ -87,13 +98,14 @@ class Upgrade:
 
         if _is_moved(hidden):
             return
+        self._keys.check(old)
         used, limit = old.quota()
         after_move = used + _GROWTH_BYTES * len(old)
         spare = (limit or math.inf) - after_move
         if old and spare < _SPARE_BYTES_MIN:
             raise raftmap.Full(
                 f"moving the keys of raftmap 0.8.0 needs a quota of {after_move + 2 * _SPARE_BYTES_MIN} bytes: "
-                "see `raftmap quota`"
+                "set it with `raftmap quota`"
             )
 
         # Nobody uses either kind of key meanwhile, so a batch that is stored again after a crash undoes nothing.

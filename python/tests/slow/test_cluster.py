@@ -20,6 +20,7 @@ import pytest
 from support import LONG_TTL, PATIENCE, Programs, assert_exact, command, restored, status, wait_for
 
 import raftmap
+from raftmap.django import Cache
 
 KILLS = 5
 # These lie below the ports that the system assigns, so no client takes the port of a member that is down.
@@ -230,6 +231,18 @@ def test_a_backup_through_a_client_is_of_one_moment_while_writes_go_on(cluster, 
             assert dict(copy.items("row/")) == rows
             assert copy["bob"] == -copy["alice"] >= 1
             assert 0 < copy.ttl("session") <= LONG_TTL
+
+
+def test_a_new_worker_of_django_reads_without_a_majority_if_its_reads_are_weak(cluster):
+    def cache_with(**options):
+        options |= {"identity": str(cluster.secret), "timeout": PATIENCE}
+        return Cache(cluster.members.values(), {"OPTIONS": options})
+
+    assert cache_with().set("page", "old", None)
+    cluster.wait_until_all_are_ready()
+    cluster.kill(2, 3)
+    # Other options stand for another process.
+    assert cache_with(reads="any").get("page") == "old"
 
 
 def test_without_a_majority_only_stale_reads_work_and_other_calls_time_out(cluster, tmp_path):

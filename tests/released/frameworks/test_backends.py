@@ -15,6 +15,7 @@ from unittest import mock
 import pytest
 from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import cache, caches
+from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
 import raftmap
@@ -162,6 +163,22 @@ def test_each_cache_finds_its_old_entries_and_a_full_map_gives_up_only_pages(tmp
                 assert cache.set(f"new{number}", "x" * 1000)
             assert (caches["sessions"].get_many(logins), cache.incr("tries")) == (logins, 5)
         assert not raw
+
+
+@pytest.mark.parametrize("unknown", [{"KEY_PREFIX": "shop:eu"}, {"KEY_FUNCTION": hashed}])
+def test_the_logins_of_a_cache_that_a_worker_does_not_know_wait_for_one_that_does(
+    tmp_path: Path, unknown: dict[str, object]
+) -> None:
+    path, key = tmp_path / "map", f"django.contrib.sessions.cache{SESSION_KEY}"
+    login, configured = {"_auth_user_id": "7"}, {"BACKEND": "raftmap.django.Cache", "LOCATION": str(path)}
+    with raftmap.open(path, values="bytes") as raw, django_on(path):
+        raw[f"django/{Cache(path, unknown).make_key(key)}"] = pickle.dumps(login, protocol=5)
+        with pytest.raises(ImproperlyConfigured, match="with that cache in CACHES"):
+            cache.get("page")
+
+        with override_settings(CACHES={"default": configured | unknown}):
+            assert cache.get(key) == login
+        assert cache.get("page") is None and not raw
 
 
 def test_a_map_that_is_full_of_logins_names_the_quota_that_lets_them_move(tmp_path: Path) -> None:
