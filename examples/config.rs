@@ -15,7 +15,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let map = map.with_deadline(Duration::from_secs(60)); // outlasts a short outage
     let mut config = map.mirror(Keys::prefix("config/")).await?; // has everything when it returns
     loop {
-        let now = config.view(); // all keys as one transaction left them
+        let now = config.view()?; // all keys as one transaction left them
         let level = now.get("config/log-level").map(|found| found.value.clone());
         println!("log level {:?}, {} settings, as of {}", level, now.iter().count(), now.index());
         for change in config.changed().await?.changes {

@@ -16,7 +16,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let _here = map.register("web/a", "10.0.0.7:80", Duration::from_secs(10)).await?;
     let mut web = map.mirror(Keys::prefix("web/")).await?;
     loop {
-        for (name, address) in web.view().iter() {
+        for (name, address) in web.view()?.iter() {
             println!("{} at {:?}", String::from_utf8_lossy(name), address.value);
         }
         println!("{} servers came, left or moved", web.changed().await?.changes.len());

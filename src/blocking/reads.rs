@@ -148,9 +148,9 @@ impl Iterator for Watch {
 
 impl Mirror {
     forward! { crate::Mirror;
-        /// Returns all mirrored keys at one log index. Sends no request, and copies nothing. After a close it is the
-        /// last view. Panics in a forked child.
-        direct fn view() -> View;
+        /// Returns all mirrored keys at one log index. Sends no request, and copies nothing. Fails once the mirror
+        /// has ended.
+        direct fn view() -> Result<View>;
         /// Returns how long ago the copy was last confirmed to be current: up to five seconds in a healthy cluster.
         direct fn age() -> Duration;
         /// Waits until the copy includes everything up to the log index `index`, such as the version of the caller's

@@ -334,7 +334,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMirror<K, V> {
         direct fn range(range: impl RangeBounds<K>) -> Result<Vec<(K, V)>>;
         /// Returns the local copy at one log index, for several reads of one state. Sends no request, and copies
         /// nothing.
-        direct fn view() -> TypedView<K, V>;
+        direct fn view() -> Result<TypedView<K, V>, Error>;
         /// Returns how long ago the copy was last confirmed to be current: up to five seconds in a healthy cluster.
         direct fn age() -> Duration;
         /// Waits until the copy includes everything up to the log index `index`, such as the version of the caller's

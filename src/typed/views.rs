@@ -230,20 +230,18 @@ impl<V: Serialize + DeserializeOwned> TypedAttempt<String, V> {
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMirror<K, V> {
     /// Returns the local copy at one log index, for several reads of one state. See [`Mirror::view`].
-    pub fn view(&self) -> TypedView<K, V> {
-        TypedView { map: self.map.clone(), view: self.mirror.view() }
+    pub fn view(&self) -> Result<TypedView<K, V>, Error> {
+        Ok(TypedView { map: self.map.clone(), view: self.mirror.view()? })
     }
 
     /// Returns the value of `key` in the local copy. Sends no request.
     pub fn get(&self, key: &K) -> Result<Option<V>> {
-        self.mirror.check_following()?;
-        self.view().get(key)
+        self.view()?.get(key)
     }
 
     /// Returns the pairs of a range, all at one log index. Sends no request.
     pub fn range(&self, range: impl RangeBounds<K>) -> Result<Vec<(K, V)>> {
-        self.mirror.check_following()?;
-        self.view().range(range)
+        self.view()?.range(range)
     }
 
     /// Waits for the changes since the previous call, or since the initial copy. A changed pair that does not match the

@@ -53,7 +53,7 @@ fn blocking_mirrors_and_watches_keep_receiving_changes_between_calls() {
     let mirror = map.mirror(Keys::prefix("w/")).unwrap();
     assert_eq!(watch.next_timeout(Duration::from_millis(10)).unwrap(), None);
     let version = map.put("w/a", "1").unwrap();
-    eventually_blocking("the mirror to follow", || mirror.view().len() == 1);
+    eventually_blocking("the mirror to follow", || mirror.view().unwrap().len() == 1);
     assert_eq!(map.holder("job").unwrap().unwrap().version, lock.token());
     assert!(lease.lock_timeout("job", Duration::from_millis(50)).unwrap().is_none());
     eventually_blocking("the waiter to leave", || map.block_on(contenders(map.clerk())) == 1);

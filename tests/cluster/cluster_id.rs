@@ -91,7 +91,7 @@ async fn a_client_sees_a_restore_as_a_watch_gap_a_mirror_reload_and_a_lost_lock(
         matches!(within_deadline(watch.next()).await.unwrap(), Event::Changes { index, .. } if index == version)
     );
     follower.reached(version).await.unwrap();
-    assert_eq!(follower.view().len(), 3);
+    assert_eq!(follower.view().unwrap().len(), 3);
 }
 
 /// What an operator puts in place of a server's data, by mistake.
@@ -150,7 +150,7 @@ async fn check_client_refuses(replacement: Replacement) {
     ];
     assert!(errors.iter().all(|error| matches!(error, Some(Error::HistoryLost { .. }))), "{errors:?}");
     within_deadline(lock.lost()).await;
-    assert_eq!(mirror.view().get("k/balance").unwrap().value, "new");
+    assert_eq!(mirror.view().unwrap().get("k/balance").unwrap().value, "new");
     within_deadline(typed.changed()).await.unwrap_err();
     assert!(matches!(typed.get(&1), Err(TypedError::Call(Error::HistoryLost { .. }))));
 

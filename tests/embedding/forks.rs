@@ -76,17 +76,14 @@ fn a_forked_child_does_not_wait_for_a_mutex_that_a_parent_thread_held() {
             scope.spawn(|| {
                 while !is_done.load(Ordering::Relaxed) {
                     take_locks();
-                    mirror.view();
+                    mirror.view().unwrap();
                 }
             });
             let fork_often = || {
                 for _ in 0..30 {
                     run_in_forked_child((), |()| {
                         take_locks();
-                        assert!(
-                            catch_unwind(AssertUnwindSafe(|| mirror.view())).is_err(),
-                            "an empty view is wrong"
-                        );
+                        assert!(matches!(mirror.view(), Err(Error::Forked)));
                         assert!(matches!(map.put("key", "value"), Err(Error::Forked)));
                     });
                 }

@@ -109,6 +109,8 @@ impl Handles {
         check("a typed get", self.typed.get(&1).map(drop).map_err(untyped));
         check("a typed mirror's get", self.typed_mirror.get(&1).map(drop).map_err(untyped));
         check("a snapshot's get", self.snapshot.get("web").map(drop));
+        check("a view", self.mirror.view().map(drop));
+        check("a typed view", self.typed_mirror.view().map(drop));
         check("reached", self.mirror.reached(0));
         check("lock", self.lease.lock("job").map(drop));
         check("lock_timeout", self.lease.lock_timeout("job", HOUR).map(drop));

@@ -27,7 +27,7 @@ async fn check_range(map: &Clerk, range: &Keys, expected: &[&[u8]]) {
     let count = expected.len() as u32;
     assert_eq!(map.count(range.clone()).await.unwrap(), u64::from(count), "{range:?}");
     assert_eq!(snapshot.count(range.clone()).await.unwrap(), u64::from(count), "{range:?}");
-    assert_eq!(map.mirror(range.clone()).await.unwrap().view().len(), expected.len(), "{range:?}");
+    assert_eq!(map.mirror(range.clone()).await.unwrap().view().unwrap().len(), expected.len(), "{range:?}");
     let has_count = Condition::Count { keys: range.clone(), pairs: count..=count, since: u64::MAX };
     map.apply(Transaction::new().when(has_count)).await.unwrap();
 }

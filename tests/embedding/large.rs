@@ -107,10 +107,10 @@ async fn transactions_ttls_locks_watches_and_read_snapshots_work_on_tables() {
         Transaction::new().when(Condition::holds(&first, &value)).delete(&first).append(&second, "!");
     assert!(matches!(map.commit(renamed).await.unwrap(), raftmap::Transacted::Done { .. }));
     assert_eq!(map.add("counter", 2).await.unwrap(), 42);
-    while mirror.view().len() != PAIRS as usize - 1 {
+    while mirror.view().unwrap().len() != PAIRS as usize - 1 {
         mirror.changed().await.unwrap();
     }
-    assert!(mirror.view().get(&second).unwrap().value.ends_with(b"!"));
+    assert!(mirror.view().unwrap().get(&second).unwrap().value.ends_with(b"!"));
     let lease = map.lease(Duration::from_secs(600)).await.unwrap();
     lease.lock("lock").await.unwrap().release().await.unwrap();
     assert!(map.touch("brief", Duration::from_millis(1)).await.unwrap());

@@ -317,7 +317,7 @@ fn a_mirror_loads_although_host_after_host_lacks_the_history_of_its_earlier_page
         }
         loading.as_mut().poll(context)
     }));
-    assert_eq!(mirror.unwrap().view().len(), 3);
+    assert_eq!(mirror.unwrap().view().unwrap().len(), 3);
 }
 
 #[test]

@@ -332,6 +332,7 @@ async fn waiting_calls_end_when_their_certificate_is_refused() -> TestResult {
             let error: raftmap::Error = ended.expect_err("nothing else ends it");
             assert!(matches!(error, raftmap::Error::NotConnected { .. }), "{reason}: {error}");
         }
+        assert!(matches!(mirror.view(), Err(raftmap::Error::NotConnected { .. })), "{reason}");
     }
     Ok(())
 }

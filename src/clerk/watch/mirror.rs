@@ -40,7 +40,7 @@ const MIRROR_INDEX_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// behind reloads instead of failing.
 ///
 /// Some errors end a mirror permanently, such as a revoked certificate. The mirror logs such an error, and returns it from
-/// [`changed`](Self::changed) and [`reached`](Self::reached). A typed mirror also returns it from `get` and `range`.
+/// [`view`](Self::view), [`changed`](Self::changed) and [`reached`](Self::reached).
 #[derive(Debug)]
 pub struct Mirror {
     /// The handle for the requests of [`Mirror::reached`].
@@ -150,10 +150,7 @@ impl SharedMirror {
                 Err(error) if clerk.survives_cluster_change(&error) => {}
                 Err(error) => {
                     if clerk.check_usable().is_ok() {
-                        tracing::error!(
-                            %error,
-                            "a mirror has ended, and its view no longer changes: create a new mirror"
-                        );
+                        tracing::error!(%error, "a mirror has ended: create a new mirror");
                     }
                     self.lock().failure = Some(repeat_failure(&error));
                     let _reader_may_be_gone = updates.send(Err(error)).await;
@@ -179,7 +176,7 @@ impl Clerk {
     /// let mut config = map.mirror(raftmap::Keys::prefix("config/")).await?;
     /// map.put("config/level", "debug").await?;
     /// assert_eq!(config.changed().await?.changes[0].key, "config/level");
-    /// assert_eq!(config.view().get("config/level").ok_or("absent")?.value, "debug");
+    /// assert_eq!(config.view()?.get("config/level").ok_or("absent")?.value, "debug");
     /// # Ok(()) }
     /// ```
     ///
@@ -226,19 +223,19 @@ impl Clerk {
 }
 
 impl Mirror {
-    /// Returns a snapshot of all mirrored keys at one log index, without sending a request. After the map is closed, or
-    /// an error has ended the mirror, this returns the last snapshot, and [`age`](Self::age) grows.
+    /// Returns a snapshot of all mirrored keys at one log index, without sending a request. During an outage this is the
+    /// last snapshot, and [`age`](Self::age) grows.
     ///
-    /// # Panics
-    /// In a forked child, where nothing keeps the copy up to date. Create the mirror after the fork.
-    #[track_caller]
-    pub fn view(&self) -> View {
-        assert!(!self.clerk.is_forked(), "cannot read a mirror: {}", Error::Forked);
-        self.state.with_state(MirrorState::take_baseline)
+    /// # Errors
+    /// Nothing keeps the copy up to date any more: an error has ended the mirror, the map is closed, or this is a forked
+    /// child.
+    pub fn view(&self) -> Result<View> {
+        self.check_following()?;
+        Ok(self.state.with_state(MirrorState::take_baseline))
     }
 
     /// Fails if the copy will never change again.
-    pub(crate) fn check_following(&self) -> Result<()> {
+    fn check_following(&self) -> Result<()> {
         self.clerk.check_usable()?;
         self.state.lock().failure.as_ref().map(repeat_failure).map_or(Ok(()), Err)
     }

@@ -198,7 +198,7 @@ impl CoordinationWorkloads {
         // The index of the previous view. A mirror must never go backwards.
         let mut at_least = 0;
         while self.pause_and_is_running().await || at_least < self.last_transfer_version() {
-            let view = mirror.view();
+            let view = mirror.view().map_err(|error| format!("a mirror has ended: {error}"))?;
             if view.index() != at_least {
                 let index = view.index();
                 let balances = BANK_ACCOUNT_KEYS.map(|key| parse_number(view.get(key)));

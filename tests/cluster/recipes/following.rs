@@ -39,7 +39,7 @@ async fn a_watch_misses_and_repeats_no_change_while_each_member_crashes_in_turn(
     follower.reached(map.put("elsewhere", "").await.unwrap()).await.unwrap();
     let update = follower.changed().await.unwrap();
     assert_eq!((update.merged, update.changes.len(), &update.changes[0].before), (true, 2, &None));
-    assert_eq!(follower.view().get("w/a").unwrap().value, "6");
+    assert_eq!(follower.view().unwrap().get("w/a").unwrap().value, "6");
 }
 
 /// etcd#17529: an unread watch blocks no other client.
@@ -59,7 +59,7 @@ async fn a_mirror_of_many_pages_is_consistent_and_a_lagging_watch_reports_a_gap(
     };
     let outside = cluster.clerk();
     let follower = tokio::select! { follower = outside.mirror(Keys::prefix("")) => follower.unwrap(), never = write => never };
-    let view = follower.view();
+    let view = follower.view().unwrap();
     assert_eq!((view.get("a"), view.range(Keys::prefix("m/")).count()), (view.get("z"), 8));
 
     let mut gaps = 0;

@@ -30,7 +30,7 @@ fn check_first_parts_stay_apart<F: MapKey + Clone>(map: &Map, name: &str, firsts
     }
     map.apply(fill).unwrap();
 
-    let (snapshot, view) = (whole.snapshot().unwrap(), whole.mirror().unwrap().view());
+    let (snapshot, view) = (whole.snapshot().unwrap(), whole.mirror().unwrap().view().unwrap());
     for ((position, first), mut watch) in firsts.iter().enumerate().zip(watches) {
         let (part, pairs) = (whole.within(first), pairs_of(position));
         assert_eq!(part.range(.., 9).unwrap(), pairs);

@@ -73,7 +73,7 @@ pub(super) fn rows() -> Vec<Vec<Row>> {
         }),
         both!("Clerk::mirror", |it| {
             assert_eq!(
-                it.across(|| it.fixed.mirror(Keys::all())).unwrap().view().len(),
+                it.across(|| it.fixed.mirror(Keys::all())).unwrap().view().unwrap().len(),
                 FIXED_PAIRS as usize
             );
         }),
@@ -83,7 +83,7 @@ pub(super) fn rows() -> Vec<Vec<Row>> {
             // The mirror's long poll gets no response for a key that it does not have.
             let later = it.wait(it.root.put("unwatched", "")).unwrap();
             it.across(|| mirror.reached(later)).unwrap();
-            assert!(mirror.view().index() >= later);
+            assert!(mirror.view().unwrap().index() >= later);
         }),
         with_async!("Mirror::changed Mirror::next", |it| {
             let mut mirror = it.wait(it.own.mirror(Keys::all())).unwrap();
@@ -114,7 +114,7 @@ pub(super) fn rows() -> Vec<Vec<Row>> {
             let mirror = it.wait(it.own.typed::<u32, u32>("typed").mirror()).unwrap();
             let later = it.wait(it.root.put("unwatched", "")).unwrap();
             it.across(|| mirror.reached(later)).unwrap();
-            assert!(mirror.view().index() >= later);
+            assert!(mirror.view().unwrap().index() >= later);
         }),
         with_async!("TypedMap::watch TypedWatch::next", |it| {
             let typed = it.own.typed::<u32, u32>("typed");

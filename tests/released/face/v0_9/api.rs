@@ -169,7 +169,7 @@ fn locks_and_mirrors_without_async() -> Outcome {
 
     let config = map.mirror(Keys::prefix("config/"))?;
     config.reached(map.put("config/level", "debug")?)?;
-    assert_eq!(config.view().get("config/level").ok_or("absent")?.value, "debug");
+    assert_eq!(config.view()?.get("config/level").ok_or("absent")?.value, "debug");
     let _: Duration = config.age();
     Ok(())
 }
@@ -202,7 +202,7 @@ async fn the_async_calls() -> Outcome {
     let _here: raftmap::results::Registration = map.register("web/a", "here", HOUR).await?;
     let change = web.changed().await?.changes.remove(0);
     assert!(change.key == "web/a" && change.before.is_none() && change.now.is_some());
-    assert!(web.view().iter().count() == 1 && web.view().index() > 0);
+    assert!(web.view()?.iter().count() == 1 && web.view()?.index() > 0);
 
     for reads in [Reads::Newest, Reads::Within(HOUR), Reads::Own, Reads::Any] {
         let nearby = map.with_reads(reads);
