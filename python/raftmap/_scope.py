@@ -83,7 +83,7 @@ class Scope(Generic[V]):
         return self._reader()
 
     def _observer(self) -> _native.Observer:
-        observer = self._client.connection().native.observer()
+        observer = self._client.connection().native.observer(self._client.timeout)
         if observer is None:
             raise NotDone(
                 "this map is a mere client, as after `connect` or a pickle: ask one from `raftmap.start`"

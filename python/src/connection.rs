@@ -20,7 +20,7 @@ use crate::call::{Call, Length};
 use crate::exit::without_gil;
 use crate::failure::Failure;
 use crate::handle::Handle;
-use crate::member::Observer;
+use crate::member::{LEADER_TIMEOUT, Observer};
 use crate::runtime::{Runtime, on_thread, with_sockets};
 
 /// How long a write to a cluster goes on after its deadline, to learn whether it was applied.
@@ -186,9 +186,11 @@ impl Connection {
     }
 
     /// Returns `None` for a mere client, which has no node.
-    fn observer(&self) -> Option<Observer> {
-        let monitor = self.map.node()?.monitor();
-        Some(Observer { monitor, clerk: self.map.clerk().clone(), runtime: self.runtime.clone() })
+    fn observer(&self, timeout: Option<Seconds>) -> Option<Observer> {
+        let deadline = timeout.map_or(Duration::MAX, |timeout| timeout.0);
+        let monitor = self.map.node()?.monitor().with_deadline(deadline);
+        let clerk = self.map.clerk().with_deadline(deadline.min(LEADER_TIMEOUT));
+        Some(Observer { monitor, clerk, runtime: self.runtime.clone() })
     }
 
     fn has_stopped(&self) -> bool {

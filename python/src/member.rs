@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::runtime::{Runtime, on_runtime};
 
 /// How long a status waits for the leader, which alone knows how many voters may fail.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Observes the node of a connection, whichever process runs it.
 #[pyclass(frozen, module = "raftmap._native")]
@@ -89,7 +89,7 @@ impl Observer {
 #[pymethods]
 impl Observer {
     fn status(&self) -> Call {
-        let clerk = self.clerk.with_deadline(LEADER_TIMEOUT);
+        let clerk = self.clerk.clone();
         self.call(async move |monitor| {
             let report = monitor.report().await?;
             let of_leader = if report.status.leader.is_some() { clerk.members().await.ok() } else { None };

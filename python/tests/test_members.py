@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from conftest import PATIENCE, free_ports, in_threads, started_members, wait_until
-from programs import LONG_TTL, is_free, run
+from programs import LONG_TTL, hosting, is_free, run
 
 import raftmap
 
@@ -127,3 +127,15 @@ def test_own_reads_ask_the_leader_once_the_process_has_a_second_connection(pair)
         assert is_free(other, "job")
 
     run(program, list(pair[0].values()), pair[1])
+
+
+def test_monitoring_calls_end_at_the_timeout_beside_a_stopped_host(tmp_path, face):
+    with hosting(tmp_path) as host, raftmap.open(tmp_path, timeout=PATIENCE):
+        with raftmap.open(tmp_path, timeout=0.02) as hasty:
+            host.stop()
+            m = face(hasty)
+            assert not m.readiness()
+            for call in m.status, m.metrics, m.metrics_text:
+                with pytest.raises(raftmap.Timeout):
+                    call()
+        host.resume()

@@ -27,7 +27,8 @@ wrapper! {
 
 /// # The node in this process
 impl Map {
-    /// Returns the node that runs in this process, or `None` for a map from [`connect`](Self::connect).
+    /// Returns the node that runs in this process, or `None` for a map from [`connect`](Self::connect). Its
+    /// status, readiness and metrics have this handle's deadline.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -48,7 +49,7 @@ impl Map {
     /// ```
     pub fn node(&self) -> Option<Node> {
         let runtime = self.runtime.weak_handle();
-        let monitor = self.runtime.monitor()?;
+        let monitor = self.runtime.monitor()?.with_deadline(self.inner.deadline());
         Some(runtime.wrap_as_blocking(monitor))
     }
 
@@ -166,7 +167,7 @@ impl Node {
     /// As [`crate::Node::metrics`].
     #[inline]
     pub fn metrics(&self) -> Result<Metrics> {
-        self.runtime.wait_with_timers(self.runtime.node()?.metrics())
+        self.runtime.wait_with_timers(self.inner.metrics())
     }
 
     /// Returns the log index up to which this node has applied entries, and a hash of its map at that index. The hash

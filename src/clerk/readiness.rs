@@ -28,6 +28,11 @@ const STOP_OBSTACLE_PATIENCE: Duration = Duration::from_millis(500);
 const HOSTS_CHECKED_MAX: u32 = 16;
 
 impl Clerk {
+    /// Returns the time that each call of this handle may take.
+    pub(crate) fn deadline(&self) -> Duration {
+        self.deadline
+    }
+
     /// Checks whether a node is ready. `report` fetches the node's status. `timeout` covers both reading the commit
     /// index and the node's catching up.
     pub(crate) async fn check_readiness<F>(

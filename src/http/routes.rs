@@ -160,6 +160,7 @@ impl HttpState {
         // Query in a task of its own, which holds the lock. If the query ended with this connection, a client that
         // disconnects early would make the next request start over.
         let state = self.clone();
+        let monitor = monitor.with_deadline(Duration::MAX);
         let refreshed = tokio::spawn(async move {
             let reply = match timeout(NODE_QUERY_TIMEOUT, state.query_node(route, &monitor)).await {
                 Ok(reply) => reply.unwrap_or_else(|error| HttpReply::unavailable(chain(&error))),

@@ -151,7 +151,7 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// The node has stopped, or [`Error::Busy`]: too many requests are queued.
+    /// As [`Monitor::report`].
     pub async fn node_status(&self) -> Result<NodeStatus> {
         self.monitor.status().await
     }
@@ -172,12 +172,9 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// The node has stopped, or [`Error::Busy`]: too many requests are queued.
+    /// As [`Monitor::report`].
     pub async fn metrics(&self) -> Result<Metrics> {
-        match self.monitor.request(RequestBody::Metrics).await? {
-            ResponseBody::Metrics(metrics) => Ok(metrics),
-            other => Err(Error::Protocol(format!("unexpected response to a metrics request: {other:?}"))),
-        }
+        self.monitor.metrics().await
     }
 
     /// Returns the transport's counters, or `None` for a private map and once the node has stopped.

@@ -98,6 +98,24 @@ fn tables_in(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
+fn monitoring_calls_end_at_the_deadline_beside_a_stopped_host() {
+    let host = Host::start(open);
+    let guest = host.join(shared().guest());
+    let node = guest.with_deadline(Duration::from_millis(20)).node().unwrap();
+    host.stop();
+
+    let errors = [
+        node.node_status().err(),
+        node.metrics().err(),
+        node.report().err(),
+        node.readiness().err(),
+        node.cluster_readiness().err(),
+    ];
+    host.resume();
+    assert!(errors.iter().all(|error| matches!(error, Some(Error::NoAnswer { .. }))), "{errors:?}");
+}
+
+#[test]
 fn a_view_answers_as_the_host_would_after_every_kind_of_write_in_memory_and_above_tables() {
     let host = Host::start(|dir| Map::open_with(dir, shared().memory(8 << 20)).unwrap());
     let [writer, reader] = [(); 2].map(|()| host.join(shared().guest()));

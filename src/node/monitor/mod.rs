@@ -22,7 +22,7 @@ use crate::replica::stop::StopReason;
 use crate::server::io::node_state::SharedNodeState;
 use crate::server::io::signals::NodeSignals;
 use crate::server::running::NodeLink;
-use crate::wire::client::{NodeStatus, RequestBody, ResponseBody};
+use crate::wire::client::{Metrics, NodeStatus, RequestBody, ResponseBody};
 use crate::wire::members::Address;
 use crate::wire::report::{NodeReport, Readiness};
 
@@ -42,8 +42,9 @@ const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// ```
 #[derive(Clone, Debug)]
 pub struct Monitor {
-    /// The node's own client, which makes the read for a readiness check.
+    /// The node's own client, which makes the read for a readiness check, and has the deadline of all calls.
     clerk: Clerk,
+    id: u64,
     access: NodeAccess,
     signals: NodeSignals,
     /// The endpoint for asking other members under this node's identity. `None` for a map without a network.
@@ -84,6 +85,7 @@ impl Monitor {
         let options = backing.options();
         Self {
             clerk: clerk.clone(),
+            id: options.config.id,
             access,
             signals: signals.clone(),
             endpoint,
@@ -97,11 +99,22 @@ impl Monitor {
         &self.clerk
     }
 
+    /// Returns a monitor whose calls fail after `deadline`. By default they have the deadline of the node's own calls.
+    #[must_use]
+    pub fn with_deadline(&self, deadline: Duration) -> Self {
+        Self { clerk: self.clerk.with_deadline(deadline), ..self.clone() }
+    }
+
     /// Returns all that this node reports about itself.
     ///
     /// # Errors
-    /// The node has stopped, or [`Error::Busy`]: too many requests are queued.
+    /// The node has stopped, or has not answered within the [deadline](Self::with_deadline). [`Error::Busy`]: too many
+    /// requests are queued.
     pub async fn report(&self) -> Result<NodeReport> {
+        self.within_deadline(self.request_report()).await
+    }
+
+    async fn request_report(&self) -> Result<NodeReport> {
         let mut report = match self.request(RequestBody::Report).await? {
             ResponseBody::Report(report) => *report,
             other => {
@@ -118,7 +131,7 @@ impl Monitor {
     /// # Errors
     /// As [`report`](Self::report).
     pub async fn readiness(&self) -> Result<Readiness> {
-        self.verdict_of(self.clerk.check_readiness(|| self.report(), READINESS_TIMEOUT)).await
+        self.verdict_of(self.clerk.check_readiness(|| self.request_report(), self.readiness_timeout())).await
     }
 
     /// Checks whether this node is ready, and the next member of a rolling restart may stop: what
@@ -128,12 +141,20 @@ impl Monitor {
     /// # Errors
     /// As [`report`](Self::report).
     pub async fn cluster_readiness(&self) -> Result<Readiness> {
-        self.verdict_of(self.clerk.check_cluster_readiness(|| self.report(), READINESS_TIMEOUT)).await
+        self.verdict_of(
+            self.clerk.check_cluster_readiness(|| self.request_report(), self.readiness_timeout()),
+        )
+        .await
+    }
+
+    /// Returns how long a check waits for the cluster. Half of a short deadline is left for finding the verdict.
+    fn readiness_timeout(&self) -> Duration {
+        READINESS_TIMEOUT.min(self.clerk.deadline() / 2)
     }
 
     /// Returns the verdict of `check`, or names the disk if a hanging write keeps the node from answering.
     async fn verdict_of(&self, check: impl Future<Output = Result<Readiness>>) -> Result<Readiness> {
-        let verdict = self.await_unless_replica_hangs(check).await?;
+        let verdict = self.await_unless_replica_hangs(self.within_deadline(check)).await?;
         Ok(verdict.unwrap_or_else(|| Readiness::NotAMember { waits_for: Some(HANGING_LOG_MESSAGE.into()) }))
     }
 
@@ -209,10 +230,31 @@ impl Monitor {
     }
 
     pub(crate) async fn status(&self) -> Result<NodeStatus> {
-        match self.request(RequestBody::Status).await? {
+        match self.within_deadline(self.request(RequestBody::Status)).await? {
             ResponseBody::Status(status) => Ok(*status),
             other => Err(Error::Protocol(format!("unexpected response to a status request: {other:?}"))),
         }
+    }
+
+    pub(crate) async fn metrics(&self) -> Result<Metrics> {
+        match self.within_deadline(self.request(RequestBody::Metrics)).await? {
+            ResponseBody::Metrics(metrics) => Ok(metrics),
+            other => Err(Error::Protocol(format!("unexpected response to a metrics request: {other:?}"))),
+        }
+    }
+
+    /// Waits for `call`, but no longer than the deadline.
+    async fn within_deadline<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
+        self.clerk.check_usable()?;
+        if !self.clerk.has_deadline() {
+            return call.await;
+        }
+
+        let deadline = self.clerk.deadline();
+        tokio::time::timeout(deadline, call).await.unwrap_or_else(|_| match &self.access {
+            NodeAccess::SharedMember(access) => Err(access.silence_error()),
+            NodeAccess::Own(_) | NodeAccess::Host => Err(Error::NoAnswer { deadline }),
+        })
     }
 
     /// Sends a request to the node, and waits for the response or for the node to stop.

@@ -57,13 +57,14 @@ impl Monitor {
         // What the latest attempt has found, in case the deadline passes.
         let mut obstacle = Error::NoAnswer { deadline };
         let mut has_quorum_answered = false;
+        let patient = self.with_deadline(deadline);
         let attempts = async {
             loop {
-                let committed = self.clerk.with_deadline(deadline).read_index().await;
+                let committed = patient.clerk.read_index().await;
                 has_quorum_answered = committed.is_ok();
                 let attempt = match committed {
                     Ok(_) if goal == Goal::Serving => Ok(()),
-                    Ok(committed) => self.try_ready(goal, committed, deadline).await,
+                    Ok(committed) => patient.try_ready(goal, committed).await,
                     Err(error) => Err(error),
                 };
                 match attempt {
@@ -125,7 +126,7 @@ impl Monitor {
 
     /// Waits until the node has applied the index `committed`, which a quorum has confirmed, and fails unless `goal` is
     /// then reached.
-    async fn try_ready(&self, goal: Goal, committed: u64, deadline: Duration) -> Result<()> {
+    async fn try_ready(&self, goal: Goal, committed: u64) -> Result<()> {
         while self.status().await?.applied.0 < committed {
             sleep(APPLIED_INDEX_POLL_INTERVAL).await;
         }
@@ -136,7 +137,7 @@ impl Monitor {
         }
         let report = self.report().await?;
         match report.readiness(Some(committed)) {
-            Readiness::Ready if goal == Goal::Cluster => self.check_next_stop(deadline).await,
+            Readiness::Ready if goal == Goal::Cluster => self.check_next_stop().await,
             Readiness::Ready => Ok(()),
             Readiness::NoLeader => Err(Error::NoLeader),
             verdict @ (Readiness::NotAMember { .. }
@@ -146,8 +147,8 @@ impl Monitor {
     }
 
     /// Fails unless the next member may stop.
-    async fn check_next_stop(&self, deadline: Duration) -> Result<()> {
-        let of_leader = self.clerk.with_deadline(deadline).members().await?;
+    async fn check_next_stop(&self) -> Result<()> {
+        let of_leader = self.clerk.members().await?;
         match self.report().await?.stop_obstacle(&of_leader) {
             None => Ok(()),
             Some(why) => Err(Error::NotReady { why }),
@@ -181,7 +182,7 @@ impl Monitor {
 
     /// Returns this node's report. Otherwise fails with the reason for the node's silence, if that is known.
     async fn report_in_time(&self) -> Result<NodeReport, Option<Error>> {
-        match timeout(NOT_READY_REASON_TIMEOUT, self.report()).await {
+        match timeout(NOT_READY_REASON_TIMEOUT, self.request_report()).await {
             Ok(report) => report.map_err(|_| None),
             Err(_) => match &self.access {
                 NodeAccess::SharedMember(access) => Err(Some(access.silence_error())),

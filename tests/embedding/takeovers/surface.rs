@@ -19,6 +19,7 @@ const EXEMPT_METHODS: &[(&str, &[&str])] = &[
             "Clerk within typed queue resolving with_deadline with_reads with_one_cluster",
             "Map clerk node block_on",
             "Node clerk monitor",
+            "Monitor with_deadline",
             "TypedMap during at within key keys decode_key",
             "TypedAttempt within",
             "TypedSnapshot within",

@@ -16,7 +16,7 @@ use super::tables::damaged_table;
 use crate::cli::args::map::MapUse;
 use crate::cli::args::size::format_bytes;
 use crate::cli::commands::quota::quota_usage_text;
-use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
+use crate::cli::exit::{CliCommandResult, CliExitCode};
 use crate::cli::terminal::output::{self, OutputStyle};
 
 /// The placeholder for the address in the JSON object, since a private map has none.
@@ -28,9 +28,7 @@ const SALVAGE_ADVICE: &str = "keep the directory, close the map, and save its in
 /// Prints the status of the private map in `dir`. With `--ready`, exits with 1 if no process hosts the map.
 pub(super) async fn run(args: &StatusArgs, dir: &Path, style: OutputStyle) -> CliCommandResult {
     let map = args.cluster.open_dir(dir, MapUse::Read).await?;
-    let deadline = args.cluster.timeout;
-    let report = tokio::time::timeout(deadline, map.monitor.report()).await;
-    let report = report.map_err(|_| CliFailure::from(raftmap::Error::NoAnswer { deadline }))??;
+    let report = map.monitor.with_deadline(args.cluster.timeout).report().await?;
     let quota = map.clerk.quota().await?;
     let status = report.status.clone();
     let address = Address::from(std::net::SocketAddr::from(NO_ADDRESS));
