@@ -191,22 +191,6 @@ impl NodeReport {
         ))
     }
 
-    /// Describes a node that no quorum has answered, although it cannot tell yet which voters are missing. Names all others.
-    pub(crate) fn describe_silent_quorum(&self) -> String {
-        let own = self.status.id;
-        let others = self.members.as_ref().map(|members| name_voters(members, |id| id != own.0));
-        match (&self.members, others) {
-            (Some(members), Some(others)) if !others.is_empty() => format!(
-                "{} of {} voters must be up, and too few have answered node {own} so far: allow more time, or check that \
-                 these run and that UDP passes: {}",
-                members.voters() / 2 + 1,
-                members.voters(),
-                others.join(", ")
-            ),
-            _ => format!("no leader has answered node {own} so far: allow more time"),
-        }
-    }
-
     /// Returns the reason why the node has no log yet, or `None` if it has a log or does not say.
     fn reason_for_empty_log(&self) -> Option<&'static str> {
         match self.cluster_info.as_ref()?.state {
@@ -233,6 +217,22 @@ impl NodeReport {
             member.id == self.status.id.0 && is_this_disk && member.role != MemberRole::Joining
         })
     }
+}
+
+/// Describes the node `own`, which no quorum has answered, although it cannot tell yet which voters are missing. Names all others.
+pub(crate) fn describe_silent_quorum(own: u64, members: &Members) -> String {
+    let others = name_voters(members, |id| id != own);
+    if others.is_empty() {
+        return format!("no leader has answered node {own} so far: allow more time");
+    }
+
+    format!(
+        "{} of {} voters must be up, and too few have answered node {own} so far: allow more time, or check that these run \
+         and that UDP passes: {}",
+        members.voters() / 2 + 1,
+        members.voters(),
+        others.join(", ")
+    )
 }
 
 /// Names each voter of `members` for whose id `is_wanted` is true, with its address.

@@ -198,20 +198,13 @@ fn a_wait_just_after_the_loss_of_the_quorum_names_the_other_voters() {
 
     // The node still counts both as connected at first, and may still lead.
     for milliseconds in [10, 500] {
-        // On a machine that stalls, the node may not report in time which voters those are.
-        eventually_blocking("the error names the voters", || {
-            let error = first.wait_ready(Duration::from_millis(milliseconds)).unwrap_err();
-            let message = error.to_string();
-            assert!(!message.contains("wait_ready"), "{error:?}");
+        let error = first.wait_ready(Duration::from_millis(milliseconds)).unwrap_err();
+        let message = error.to_string();
+        assert!(!message.contains("wait_ready"), "{error:?}");
 
-            let names_both = message.contains("node 2 at") && message.contains("node 3 at");
-            let names_dead_leader = matches!(error, Error::LeaderUnreached { leader: 2 | 3, .. });
-            if names_dead_leader || (matches!(error, Error::NoQuorum { .. }) && names_both) {
-                Ok(())
-            } else {
-                Err(error)
-            }
-        });
+        let names_both = message.contains("node 2 at") && message.contains("node 3 at");
+        let names_dead_leader = matches!(error, Error::LeaderUnreached { leader: 2 | 3, .. });
+        assert!(names_dead_leader || (matches!(error, Error::NoQuorum { .. }) && names_both), "{error:?}");
     }
 }
 

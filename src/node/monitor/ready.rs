@@ -10,7 +10,8 @@ use tokio::time::{sleep, timeout};
 
 use super::{Monitor, NodeAccess};
 use crate::clerk::error::{Error, Result};
-use crate::wire::report::{NodeReport, Readiness};
+use crate::wire::members::Members;
+use crate::wire::report::{NodeReport, Readiness, describe_silent_quorum};
 
 /// How often a wait checks whether the node has applied the commit index.
 const APPLIED_INDEX_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -97,29 +98,28 @@ impl Monitor {
     /// The error is never [`Error::NoLeader`], which advises to call the wait.
     async fn explain_failed_wait(&self, obstacle: Error, has_quorum_answered: bool) -> Error {
         let report = match self.report_in_time().await {
-            Ok(report) => report,
+            Ok(report) => Some(report),
             Err(Some(silence)) => return silence,
-            Err(None) if matches!(obstacle, Error::NoLeader) => {
-                return Error::NoQuorum { why: Readiness::NoLeader.to_string() };
-            }
-            Err(None) => return obstacle,
+            Err(None) => None,
         };
-
-        if let Some(error) = known_obstacle(&report) {
+        if let Some(error) = report.as_ref().and_then(known_obstacle) {
             return error;
         }
 
         // The connection to a dead voter counts as lost only after some seconds, so the report may name nobody yet. A
         // node that is alone, or still applies entries, may have been too slow itself.
-        let has_other_voters = report.members.as_ref().is_some_and(|members| members.voters() > 1);
-        let is_caught_up = report.status.applied >= report.status.committed;
+        let is_behind = report.as_ref().is_some_and(|report| report.status.applied < report.status.committed);
+        let is_leaderless = report.as_ref().is_some_and(|report| report.status.leader.is_none());
+        let published =
+            || Members { members: self.signals.views.borrow().members.clone(), ..Members::default() };
+        let members = report.and_then(|report| report.members).unwrap_or_else(published);
         let lacks_quorum = match obstacle {
             Error::NoLeader => true,
-            Error::NoAnswer { .. } => !has_quorum_answered && has_other_voters && is_caught_up,
+            Error::NoAnswer { .. } => !has_quorum_answered && members.voters() > 1 && !is_behind,
             _ => false,
         };
-        if lacks_quorum || report.status.leader.is_none() {
-            return Error::NoQuorum { why: report.describe_silent_quorum() };
+        if lacks_quorum || is_leaderless {
+            return Error::NoQuorum { why: describe_silent_quorum(self.id, &members) };
         }
         obstacle
     }
