@@ -252,8 +252,8 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
     def wait_ready(self, timeout: Seconds = 60) -> None:
         """Waits until calls work, and after `start` until the next machine may be stopped or replaced.
 
-        This machine's member then votes and has caught up, and a cluster of three or more tolerates a
-        failure. The exception says what is missing.
+        This machine's member then votes and has caught up, and the cluster tolerates a failure, which two
+        members never do. A sole member is exempt. The exception says what is missing.
 
         At the program's start, call `wait_serving` instead. This call fails while another member is down, and
         a program that then exits takes a second member out.

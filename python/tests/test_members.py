@@ -24,7 +24,7 @@ def pair(tmp_path_factory):
 
 def test_a_member_reports_its_status_readiness_and_metrics(pair, face):
     members, _, (_, second) = pair
-    second.wait_ready()
+    second.wait_serving()
     m = face(second)
 
     wait_until(m.readiness)

@@ -32,8 +32,9 @@ pub fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Map>, Star
     // Start all members before waiting for any: a member is ready only once a quorum runs.
     let nodes = Vec::from_iter(maps.iter().filter_map(Map::node));
     Node::init_in_process(&nodes)?;
-    for node in nodes {
-        node.wait_ready(LOCAL_CLUSTER_READY_TIMEOUT).map_err(not_ready_error)?;
+    let wait = if nodes.len() == 2 { Node::wait_serving } else { Node::wait_ready };
+    for node in &nodes {
+        wait(node, LOCAL_CLUSTER_READY_TIMEOUT).map_err(not_ready_error)?;
     }
     Ok(maps)
 }

@@ -104,7 +104,7 @@ impl Map {
     ///
     /// let minute = std::time::Duration::from_secs(60);
     /// first.init_cluster(minute)?; // once
-    /// second.wait_ready(minute)?;
+    /// second.wait_serving(minute)?;
     /// # Ok(()) }
     /// ```
     ///

@@ -40,7 +40,10 @@ pub async fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Node
 
     init_in_process(cluster.iter().map(Node::monitor).collect()).await?;
     for node in &cluster {
-        node.wait_ready(LOCAL_CLUSTER_READY_TIMEOUT).await.map_err(not_ready_error)?;
+        node.monitor().wait_node_ready(LOCAL_CLUSTER_READY_TIMEOUT).await.map_err(not_ready_error)?;
+        if nodes > 2 {
+            node.wait_ready(LOCAL_CLUSTER_READY_TIMEOUT).await.map_err(not_ready_error)?;
+        }
     }
     Ok(cluster)
 }

@@ -49,7 +49,7 @@ impl Node {
     ///
     /// let minute = std::time::Duration::from_secs(60);
     /// first.init_cluster(minute).await?; // once
-    /// second.wait_ready(minute).await?;
+    /// second.wait_serving(minute).await?;
     /// # Ok(()) }
     /// ```
     ///

@@ -113,7 +113,7 @@ impl Node {
     /// Waits until the next member of a rollout may be stopped or replaced. This node is then
     /// [ready](crate::cluster::Readiness::Ready): it has applied everything that was committed before the call, and it votes
     /// unless it was started [without a vote](NodeOptions::without_vote). And the cluster
-    /// [tolerates](crate::cluster::Members::tolerates) a failure, unless it has only one or two voters.
+    /// [tolerates](crate::cluster::Members::tolerates) a failure, which two voters never do. A sole voter is exempt.
     ///
     /// At the application's start, call [`wait_serving`](Self::wait_serving) instead. This call fails while another voter is
     /// down, and an application that then exits takes a second member out.

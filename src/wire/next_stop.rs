@@ -1,8 +1,8 @@
 //! Decides whether the next member of a rolling restart may stop, and otherwise says what to mend first.
 //!
 //! The leader's count of [tolerated failures](Members::tolerates) decides. It leaves out each voter that is down, behind,
-//! in its startup check, or *impaired*: unable to keep taking writes, as with a full disk. A cluster of one or two never
-//! tolerates a failure, so nothing is demanded of its count.
+//! in its startup check, or *impaired*: unable to keep taking writes, as with a full disk. A sole voter has no other way
+//! to restart, so nothing is demanded of its count.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +11,6 @@ use super::report::{NodeReport, name_voters};
 
 /// The milliseconds of silence after which a voter counts as down. The leader hears a running one several times a second.
 const RUNNING_VOTER_SILENCE_MS_MAX: u64 = 1_000;
-/// The fewest voters among which one may fail.
-const TOLERANT_VOTERS_MIN: usize = 3;
 
 impl NodeReport {
     /// Returns why no member may stop and the remedy, if this node is ready and the leader has reported `of_leader`.
@@ -39,7 +37,7 @@ impl NodeReport {
         let meant_to_vote =
             members.filter(|member| member.role != MemberRole::Learner).map(|member| member.id);
         let size = BTreeSet::from_iter(meant_to_vote.chain(roster.displaced.iter().copied())).len();
-        if size < TOLERANT_VOTERS_MIN || of_leader.tolerates > Some(0) {
+        if size == 1 || of_leader.tolerates > Some(0) {
             return None;
         }
 
@@ -54,6 +52,8 @@ impl NodeReport {
             )
         } else if let Some(id) = roster.displaced.first() {
             format!("node {id} has yet to join with its new data directory: see its log, or remove it")
+        } else if size == 2 {
+            "it needs both of its two voters: add a third, or accept the interruption".into()
         } else {
             "a voter is behind, or slow to answer: allow more time, or check each member's lag and disk"
                 .into()
@@ -106,11 +106,10 @@ mod tests {
     }
 
     #[test]
-    fn a_member_may_stop_if_a_failure_is_tolerated_or_never_can_be() {
+    fn a_member_may_stop_if_a_failure_is_tolerated_or_it_is_the_only_voter() {
         for (roles, tolerates, down) in [
             (&[Voter][..], 0, None),
-            (&[Voter, Voter], 0, None),
-            (&[Voter, Voter, Learner], 0, Some(3)),
+            (&[Voter, Learner], 0, Some(2)),
             (&[Voter; 3], 1, None),
             (&[Voter; 5], 1, Some(3)),
         ] {
@@ -131,6 +130,8 @@ mod tests {
         check(obstacle(&three, 0, Some(3), Third::Unreached), "no answer from node 3");
         check(obstacle(&three, 0, None, Third::Sound), "a voter is behind");
         check(obstacle(&[Voter; 2], 0, None, Third::Displaced), "node 3 has yet to join");
+        check(obstacle(&[Voter; 2], 0, None, Third::Sound), "add a third");
+        check(obstacle(&[Voter, Voter, Learner], 0, None, Third::Sound), "add a third");
         for role in [Joining, Leaving] {
             check(
                 obstacle(&[Voter, Voter, role], 0, None, Third::Sound),

@@ -70,9 +70,9 @@ fn the_other_members_wait_through_every_step_of_a_replacement() {
     assert_eq!(first.members().unwrap().voters(), 3);
     assert_ne!(disk_of_third(), old_disk);
 
-    // A cluster that the operator has shrunk to two waits for nobody.
     first.remove_member(3).unwrap();
-    first.wait_ready(DEADLINE).unwrap();
+    refusal_with(&first, &["no member may stop", "add a third"]);
+    assert!(!first.node().unwrap().cluster_readiness().unwrap().is_ready());
 }
 
 #[test]

@@ -89,7 +89,7 @@ async fn a_handle_that_does_not_run_the_member_observes_it_and_reads_from_it() {
     let start = async |id| Node::start(deployment.options(id).shared()).await.unwrap();
     let (other, runner, client) = (start(1).await, start(2).await, start(2).await);
     other.init_cluster(DEADLINE).await.unwrap();
-    client.wait_ready(DEADLINE).await.unwrap();
+    client.monitor().wait_node_ready(DEADLINE).await.unwrap();
     assert!(runner.runs_member() && !client.runs_member());
     eventually("the client knows the leader", async || client.leader().is_some()).await;
 
@@ -100,7 +100,7 @@ async fn a_handle_that_does_not_run_the_member_observes_it_and_reads_from_it() {
     assert!(client.monitor().metrics_text().await.unwrap().contains("raftmap_peer_connected{peer=\"1\"}"));
 
     // The machine's own member needs no other for a weaker read.
-    runner.wait_ready(DEADLINE).await.unwrap();
+    runner.monitor().wait_node_ready(DEADLINE).await.unwrap();
     let reads = async || runner.metrics().await.unwrap().counters["node_asked_read"];
     for level in [Reads::Own, Reads::Any] {
         let before = reads().await;

@@ -286,7 +286,7 @@ async fn a_joiner_whose_disk_is_too_small_says_so_in_status_at_readyz_and_in_a_m
     assert_eq!(metric_value(&metrics, r#"raftmap_apply_stalled{cause="space"}"#), Some(1.0));
 
     cluster.kill(2);
-    cluster.spawn(2);
-    eventually_blocking("both to be ready", || cluster.call(&["status", "--ready"]).code == Some(0));
+    let joiner = spawn_with_http_and_flags(&mut cluster, 2, &[]);
+    wait_for_http_status(joiner, "/readyz", 200);
     assert_eq!(cluster.counters(2).await["node_stalled_by_space_now"], 0);
 }

@@ -257,7 +257,7 @@ fn a_private_map_grows_into_a_cluster_that_a_client_reaches() -> Outcome {
     let first = Map::start_member(&dir, 1, members, &secret)?.with_deadline(DEADLINE);
     let second = Map::start(NodeOptions::for_member(&other_dir, 2, members, &secret)?)?;
     first.wait_voter(2, DEADLINE)?;
-    second.wait_ready(DEADLINE)?;
+    second.wait_serving(DEADLINE)?;
 
     let client = Map::connect(&[addresses[1].parse()?], &ConnectOptions { identity: Some(secret) })?;
     assert_eq!(client.with_deadline(DEADLINE).get("greeting")?.ok_or("lost")?.value, "hello");
