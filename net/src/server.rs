@@ -16,7 +16,7 @@
 //! and the semaphores that all clients share.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quinn::{Connection, SendStream};
@@ -24,7 +24,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::client::SendError;
 use crate::frame::{Frame, HEADER_LEN, HELLO, REPLY, REQUEST};
-use crate::identity::CertifiedPeer;
+use crate::identity::{CertifiedPeer, Expiry};
 use crate::peers::PeerTransportState;
 use crate::queue::{EnqueueError, SendQueue, SendQueueLimits};
 use crate::quic;
@@ -32,7 +32,12 @@ use crate::stats::Counters;
 use crate::stream::{
     self, CloseCode, FrameReader, MinimumRate, ReceiveCredit, StreamError, write_frame, write_queue,
 };
+use crate::tls;
+use crate::trust::TrustError;
 use crate::window::ReceiveWindow;
+
+/// How often a connection with an expired certificate is checked for whether a member still uses that certificate.
+const EXPIRED_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Size limit in bytes of a client's hello and of the response to it.
 pub(crate) const CLIENT_HELLO_BYTES_MAX: usize = 16 * 1024;
@@ -198,6 +203,8 @@ async fn exchange_hello(
     client: CertifiedPeer,
     slot: OwnedSemaphorePermit,
 ) -> Result<GreetedClientConnection, String> {
+    check_expiry(shared, connection).map_err(|expired| expired.to_string())?;
+
     let (mut send, recv) = connection.accept_bi().await.map_err(|error| error.to_string())?;
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, CLIENT_HELLO_BYTES_MAX);
     let Frame { payload: hello, .. } = frames.next().await.map_err(|error| error.to_string())?;
@@ -243,7 +250,7 @@ pub(crate) async fn serve_client(shared: &Arc<PeerTransportState>, greeted: Gree
     let error = tokio::select! {
         error = read_client_requests(shared, &connection, &mut frames, session.as_mut()) => error,
         _ = connection.closed() => StreamError::Ended,
-        distrust = shared.trust.wait_until_untrusted(&connection) => {
+        distrust = wait_until_refused(shared, &connection) => {
             tracing::info!(
                 addr = %connection.remote_address(),
                 %distrust,
@@ -257,6 +264,35 @@ pub(crate) async fn serve_client(shared: &Arc<PeerTransportState>, greeted: Gree
     close_after_error(&shared.counters, &connection, &error);
     replies.0.queue.close();
     writer.abort();
+}
+
+/// Checks that the client's certificate has not expired, and returns when it does. A certificate with which a member runs
+/// is exempt, because that member's own calls need it, and no date may stop a cluster.
+fn check_expiry(shared: &PeerTransportState, connection: &Connection) -> Result<Expiry, TrustError> {
+    let chain = tls::peer_chain(connection).ok_or(TrustError::Unnamed)?;
+    let leaf = chain.first().ok_or(TrustError::Unnamed)?;
+    let expiry = Expiry::of(&chain);
+    if expiry.has_passed() && !shared.is_used_by_member(leaf) {
+        return Err(TrustError::Expired(expiry));
+    }
+    Ok(expiry)
+}
+
+/// Waits until the client's certificate has expired or is no longer trusted, and returns the reason.
+async fn wait_until_refused(shared: &PeerTransportState, connection: &Connection) -> TrustError {
+    let expired = async {
+        loop {
+            match check_expiry(shared, connection) {
+                Ok(expiry) if expiry.has_passed() => tokio::time::sleep(EXPIRED_RECHECK_INTERVAL).await,
+                Ok(expiry) => expiry.wait().await,
+                Err(error) => return error,
+            }
+        }
+    };
+    tokio::select! {
+        distrust = shared.trust.wait_until_untrusted(connection) => distrust,
+        error = expired => error,
+    }
 }
 
 /// Passes each request to `session` until the stream fails, and returns the error.

@@ -9,10 +9,10 @@
 //! 2. Before any stream data is read, [`check_peer_handshake`] checks that the certificate names this cluster, and
 //!    [`require_node`] checks the role in it where a node is expected.
 //!
-//! [`ClusterVerifier`] checks the side that was dialled, and [`FixedTimeVerifier`] the side that dials. Both wrap the
+//! [`ClusterVerifier`] checks the side that was dialled, and [`DiallerVerifier`] the side that dials. Both wrap the
 //! verifiers of rustls, and differ from them in three ways:
 //!
-//! - They ignore the clock, and check validity at a [fixed time](FIXED_VALIDATION_TIME). The `trust` module refuses a
+//! - They ignore the clock, and check a chain at the [time of its issue](verification_time). The `server` module refuses a
 //!   client whose certificate has expired.
 //! - A node accepts *restricted clients*, whose certificates limit them to some key prefixes, and have a key usage of
 //!   their own.
@@ -31,7 +31,6 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::time_provider::TimeProvider;
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme, version,
 };
@@ -246,9 +245,9 @@ pub(crate) fn check_acceptable_to_peers(identity: &Identity) -> Result<(), Strin
     let name = ServerName::try_from(SERVER_NAME).map_err(|why| why.to_string())?;
 
     let certificate = identity.certificate();
-    let time = verification_time(certificate);
     let chain = identity.chain();
     let intermediates = chain.get(1..).unwrap_or_default();
+    let time = verification_time(certificate, intermediates);
 
     // A node is the TLS server when a peer dials it, and the TLS client when it dials a peer.
     server_verifier
@@ -276,10 +275,7 @@ fn explain_rejection(why: rustls::Error) -> String {
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
             "no CA in ca.pem has signed it; add any intermediate CA to this file".into()
         }
-        why => format!(
-            "{why}; it needs the DNS name {SERVER_NAME} and the usages serverAuth and clientAuth, and must not expire before \
-             15 January 2027"
-        ),
+        why => format!("{why}; it needs the DNS name {SERVER_NAME} and the usages serverAuth and clientAuth"),
     }
 }
 
@@ -287,15 +283,15 @@ fn explain_rejection(why: rustls::Error) -> String {
 /// leaf's key, which the handshake has done.
 pub(crate) fn is_trusted(identity: &Identity, chain: &[CertificateDer<'_>]) -> bool {
     let Some((leaf, intermediates)) = chain.split_first() else { return false };
-    let Ok(verifier) = FixedTimeVerifier::of(identity) else { return false };
-    verifier.verify_client_cert(leaf, intermediates, FIXED_VALIDATION_TIME).is_ok()
+    let Ok(verifier) = DiallerVerifier::of(identity) else { return false };
+    verifier.verify_client_cert(leaf, intermediates, verification_time(leaf, intermediates)).is_ok()
 }
 
 /// Returns the TLS settings of a node that accepts connections. Every client must present a certificate.
 fn rustls_server(identity: &Identity) -> Result<rustls::ServerConfig, TlsError> {
     let provider = crypto_provider();
-    let verifier = Arc::new(FixedTimeVerifier::of(identity)?);
-    let mut config = rustls::ServerConfig::builder_with_details(provider, Arc::new(FixedClock))
+    let verifier = Arc::new(DiallerVerifier::of(identity)?);
+    let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&version::TLS13])?
         .with_client_cert_verifier(verifier)
         .with_single_cert(identity.chain(), identity.key())?;
@@ -314,7 +310,7 @@ fn rustls_client(identity: &Identity, alpn: Alpn) -> Result<rustls::ClientConfig
     let provider = crypto_provider();
     let verifier =
         WebPkiServerVerifier::builder_with_provider(root_store(identity)?, provider.clone()).build()?;
-    let mut config = rustls::ClientConfig::builder_with_details(provider, Arc::new(FixedClock))
+    let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&version::TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(ClusterVerifier(verifier)))
@@ -344,7 +340,7 @@ impl ServerCertVerifier for ClusterVerifier {
         ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let now = verification_time(end_entity);
+        let now = verification_time(end_entity, intermediates);
         let verified = self.0.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
 
         // An unknown CA shows as a bad signature if it has the name of a trusted CA. That happens when a cluster's CA
@@ -387,14 +383,14 @@ impl ServerCertVerifier for ClusterVerifier {
 /// Verifies the certificate of a side that dials in, as rustls does, but at [`verification_time`]. It also accepts the
 /// key usage of a restricted client.
 #[derive(Debug)]
-struct FixedTimeVerifier {
+struct DiallerVerifier {
     /// The verifier of rustls, for every certificate but a restricted client's.
     standard: Arc<dyn ClientCertVerifier>,
     /// The trusted CAs.
     trusted: Arc<RootCertStore>,
 }
 
-impl FixedTimeVerifier {
+impl DiallerVerifier {
     /// Creates a verifier that trusts the CAs of `identity`.
     fn of(identity: &Identity) -> Result<Self, TlsError> {
         let trusted = root_store(identity)?;
@@ -413,14 +409,14 @@ impl FixedTimeVerifier {
 
         let algorithms = crypto_provider().signature_verification_algorithms.all;
         let usage = KeyUsage::required_if_present(RESTRICTED_KEY_USAGE_DER);
-        let time = verification_time(leaf);
+        let time = verification_time(leaf, intermediates);
         parsed
             .verify_for_usage(algorithms, &self.trusted.roots, intermediates, time, usage, None, None)
             .is_ok()
     }
 }
 
-impl ClientCertVerifier for FixedTimeVerifier {
+impl ClientCertVerifier for DiallerVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.standard.root_hint_subjects()
     }
@@ -435,7 +431,11 @@ impl ClientCertVerifier for FixedTimeVerifier {
         if self.is_restricted_client(end_entity, intermediates) {
             return Ok(ClientCertVerified::assertion());
         }
-        self.standard.verify_client_cert(end_entity, intermediates, verification_time(end_entity))
+        self.standard.verify_client_cert(
+            end_entity,
+            intermediates,
+            verification_time(end_entity, intermediates),
+        )
     }
 
     fn verify_tls12_signature(
@@ -485,32 +485,13 @@ pub(crate) fn is_tls_alert(error: &quinn::ConnectionError) -> bool {
     TLS_ALERT_ERROR_CODES.contains(&u64::from(code))
 }
 
-/// The time at which certificates are validated, in place of the clock: 15 January 2027. Boards without a battery boot
-/// in 1970, and a cluster must not stop because a date has passed.
-const FIXED_VALIDATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
-
-/// Returns the time at which `certificate` must be valid: [`FIXED_VALIDATION_TIME`], or its `notBefore` if that is
-/// later. A client's certificate may also end earlier, because the clock decides whether it has expired.
-fn verification_time(certificate: &CertificateDer<'_>) -> UnixTime {
-    let (not_before, not_after) = validity(certificate).into_inner();
-    let mut seconds = FIXED_VALIDATION_TIME.as_secs().max(not_before);
-    if seconds > not_after
-        && CertifiedPeer::read(certificate)
-            .is_ok_and(|peer| matches!(peer.name.role, CertificateRole::Client(_)))
-    {
-        seconds = not_after;
-    }
-    UnixTime::since_unix_epoch(Duration::from_secs(seconds))
-}
-
-/// A clock that always returns [`FIXED_VALIDATION_TIME`].
-#[derive(Debug)]
-struct FixedClock;
-
-impl TimeProvider for FixedClock {
-    fn current_time(&self) -> Option<UnixTime> {
-        Some(FIXED_VALIDATION_TIME)
-    }
+/// Returns the time at which a chain must be valid, in place of the clock: when the last of its certificates began. Boards
+/// without a battery boot in 1970, and a cluster must not stop because a date has passed.
+fn verification_time(leaf: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>]) -> UnixTime {
+    let (not_before, not_after) = validity(leaf).into_inner();
+    let began =
+        intermediates.iter().map(|certificate| *validity(certificate).start()).fold(not_before, u64::max);
+    UnixTime::since_unix_epoch(Duration::from_secs(began.min(not_after)))
 }
 
 /// Returns the algorithms for QUIC. AES-128 is preferred: it is the fastest of the three TLS 1.3 suites, and secure
@@ -550,14 +531,20 @@ mod tests {
     fn a_restricted_client_passes_only_the_raftmap_verifier_and_only_with_a_trusted_ca() {
         let ours = crate::Authority::new().unwrap();
         let theirs = crate::Authority::new().unwrap();
-        let verifier = FixedTimeVerifier::of(&ours.issue(&CertificateRole::Node(1)).unwrap()).unwrap();
+        let verifier = DiallerVerifier::of(&ours.issue(&CertificateRole::Node(1)).unwrap()).unwrap();
         let verdicts = |authority: &crate::Authority, name: &str| {
             let client = authority
                 .issue_with_cluster_id_override(ours.cluster(), &CertificateRole::Client(name.into()))
                 .unwrap();
             let verifiers: [&dyn ClientCertVerifier; 2] = [&verifier, &*verifier.standard];
             verifiers.map(|verifier| {
-                verifier.verify_client_cert(client.certificate(), &[], FIXED_VALIDATION_TIME).is_ok()
+                verifier
+                    .verify_client_cert(
+                        client.certificate(),
+                        &[],
+                        verification_time(client.certificate(), &[]),
+                    )
+                    .is_ok()
             })
         };
         assert_eq!(verdicts(&ours, "app"), [true, true]);

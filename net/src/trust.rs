@@ -1,9 +1,8 @@
 //! The CAs that a node currently trusts, and the keys that it has revoked.
 //!
 //! A handshake checks trust only once, but trust can change while a connection is open: an operator *drops* a CA at the
-//! end of a CA rotation or *revokes* a single key, or a client's certificate expires. So the task of each connection
-//! also waits in [`CertificateTrust::wait_until_untrusted`], and closes the connection once the other side would no
-//! longer be admitted.
+//! end of a CA rotation or *revokes* a single key. So the task of each connection also waits in
+//! [`CertificateTrust::wait_until_untrusted`], and closes the connection once the other side would no longer be admitted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -117,25 +116,19 @@ impl CertificateTrust {
     /// Waits until the other side of `connection` is no longer trusted, which may be at once, and returns the reason.
     pub(crate) async fn wait_until_untrusted(&self, connection: &Connection) -> TrustError {
         let mut changes = self.0.subscribe();
-        let expiry = client_expiry(connection);
         loop {
             let state = changes.borrow_and_update().clone();
             if let Err(distrust) = state.check(connection) {
                 return distrust;
             }
 
-            // Without a sender, only the expiry remains.
-            tokio::select! {
-                Ok(()) = changes.changed() => {}
-                () = expiry.wait() => {}
-            }
+            let _sender_lives_in_self = changes.changed().await;
         }
     }
 }
 
 impl TrustState {
-    /// Checks that the other side's key is not revoked, that its certificate is from a trusted CA, and that a client's
-    /// certificate has not expired.
+    /// Checks that the other side's key is not revoked, and that its certificate is from a trusted CA.
     fn check(&self, connection: &Connection) -> Result<(), TrustError> {
         let CertifiedPeer { name, fingerprint } =
             peer_certificate_of(connection).ok_or(TrustError::Unnamed)?;
@@ -143,20 +136,8 @@ impl TrustState {
             return Err(TrustError::Revoked(name.role));
         }
 
-        let expiry = client_expiry(connection);
-        if expiry.has_passed() {
-            return Err(TrustError::Expired(expiry));
-        }
-
         check_peer_is_trusted(&self.identity, connection)
     }
-}
-
-/// Returns when the other side's access ends. A node is exempt, so that no date stops a cluster.
-fn client_expiry(connection: &Connection) -> Expiry {
-    let is_node = peer_certificate_of(connection)
-        .is_some_and(|peer| matches!(peer.name.role, CertificateRole::Node(_)));
-    Expiry::of(&tls::peer_chain(connection).filter(|_| !is_node).unwrap_or_default())
 }
 
 /// Checks that `identity` trusts a CA in the other side's chain.

@@ -94,9 +94,8 @@ pub struct NodeConfig {
     /// `None` uses the development identity, which works on loopback addresses only and can open any cluster's log. The
     /// data does not depend on the development identity's files.
     ///
-    /// A node's certificate is checked against a fixed date, 15 January 2027, so that a wrong clock cannot stop a
-    /// cluster. A certificate that expires before that date is refused. A client's certificate expires by each node's
-    /// own clock, and the node then also closes that client's open connections.
+    /// Members ignore the dates of each other's certificates, so that a wrong clock cannot stop a cluster. A client with
+    /// an expired certificate is refused by each node's own clock, unless a member still runs with that certificate.
     pub identity: Option<PathBuf>,
     /// The limits on keys, values and sessions, which are the same on all members.
     pub limits: Limits,

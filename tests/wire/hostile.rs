@@ -342,16 +342,9 @@ fn a_clients_certificate_is_refused_after_its_expiry_but_not_before_its_start() 
     let end = world.refusal_reason(dated("client/eve", 1990, 2000), CLIENT_ALPN);
     assert!(is_close_reason(&end, "has expired on Jan  1 00:00:00 2000"), "{end}");
     eventually_blocking("it is counted", || world.server.peers.stats().refused == 1);
-    // Alert 45 is "certificate expired".
     let end = world.refusal_reason(dated("node/1", 1990, 2000), CLIENT_ALPN);
-    assert!(is_close_reason(&end, "error 45"), "{end}");
-    // A node's certificate that ends after the middle of January 2027 counts for ever.
-    for (role, from, to) in [
-        ("client/eve", 1990, 3000),
-        ("node/1", 2027, 2028),
-        ("node/1", 2028, 2029),
-        ("client/eve", 2990, 3000),
-    ] {
+    assert!(is_close_reason(&end, "has expired on Jan  1 00:00:00 2000"), "{end}");
+    for (role, from, to) in [("client/eve", 1990, 3000), ("node/1", 2990, 3000), ("client/eve", 2990, 3000)] {
         world.assert_admits(|| dated(role, from, to));
     }
 }

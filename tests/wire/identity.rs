@@ -100,23 +100,54 @@ fn a_renewed_identity_must_match_the_cluster_and_id_of_the_running_node() {
     assert!(refusal("renewed").contains("ca.pem"), "{}", refusal("renewed"));
     write("ca.pem", &[fs::read(at("foreign/ca.pem")).unwrap(), ca.clone()].concat());
     assert!(used.renewed(&at("renewed")).unwrap().is_some(), "one of several authorities is enough");
-
-    write("ca.pem", &ca);
-    let (certificate, key) = expired_certificate_and_key(&at(&home.cluster().to_string()), home.cluster());
-    write("cert.pem", certificate.as_bytes());
-    write("key.pem", key.as_bytes());
-    assert!(refusal("renewed").contains("15 January 2027"), "{}", refusal("renewed"));
 }
 
-/// Certificate and key of node 1, as another tool may make them.
-fn expired_certificate_and_key(authority: &Path, cluster: ClusterId) -> (String, String) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_expired_node_certificate_serves_a_client_only_while_a_member_runs_with_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
+    let authority = Authority::new().unwrap();
+    authority.save(&at("ca")).unwrap();
+    let issue_expired = |name: &str, id| {
+        authority.issue_to(&CertificateRole::Node(id), &at(name)).unwrap();
+        let (certificate, key) = expired_certificate_and_key(&at("ca"), authority.cluster(), id);
+        fs::write(at(name).join("cert.pem"), certificate).unwrap();
+        fs::write(at(name).join("key.pem"), key).unwrap();
+        at(name)
+    };
+
+    // One of the two follows, and so writes as a client of the other.
+    let members = raftmap::free_addresses(2).unwrap();
+    let mut nodes = Vec::new();
+    for id in [1, 2] {
+        let (data, identity) = (at(&format!("data-{id}")), issue_expired(&format!("node-{id}"), id));
+        let options = raftmap::NodeOptions::for_member(data, id, members.clone(), identity).unwrap();
+        nodes.push(raftmap::Node::start(options).await.unwrap());
+    }
+    let servers = Vec::from_iter(members.values().copied());
+    let connect = |identity| raftmap::ConnectOptions { identity: Some(identity) };
+    nodes[0].init_cluster(support::DEADLINE).await.unwrap();
+    for node in &nodes {
+        node.with_deadline(support::DEADLINE).put("color", "green").await.unwrap();
+    }
+
+    let former = raftmap::Clerk::connect(&servers, &connect(issue_expired("former", 1))).unwrap();
+    support::eventually("the refusal", async || {
+        let read = former.with_deadline(std::time::Duration::from_millis(200)).get("color").await;
+        read.unwrap_err().to_string().contains("has expired")
+    })
+    .await;
+}
+
+/// Certificate and key of the node `id`, as another tool may make them.
+fn expired_certificate_and_key(authority: &Path, cluster: ClusterId, id: u64) -> (String, String) {
     let read = |file: &str| fs::read_to_string(authority.join(file)).unwrap();
     let key = rcgen::KeyPair::from_pem(&read("ca-key.pem")).unwrap();
     let issuer = rcgen::Issuer::from_ca_cert_pem(&read("ca.pem"), key).unwrap();
     let mut params = rcgen::CertificateParams::new(["node.raftmap".into()]).unwrap();
-    let name = format!("raftmap://{cluster}/node/1");
+    let name = format!("raftmap://{cluster}/node/{id}");
     params.subject_alt_names.push(rcgen::SanType::URI(name.try_into().unwrap()));
-    params.not_after = rcgen::date_time_ymd(2026, 12, 31);
+    params.not_after = rcgen::date_time_ymd(2000, 1, 1);
     let key = rcgen::KeyPair::generate().unwrap();
     (params.signed_by(&key, &issuer).unwrap().pem(), key.serialize_pem())
 }

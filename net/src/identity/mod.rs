@@ -9,8 +9,8 @@
 //! A node's certificate is also valid for the server name [`SERVER_NAME`]. A client's certificate is not, so a client
 //! cannot impersonate a server.
 //!
-//! The certificates that raftmap issues never expire. Of those from another CA, only a client's does: a cluster must not
-//! stop because a date has passed.
+//! The certificates that raftmap issues never expire. One from another CA expires for clients, but not between
+//! members: a cluster must not stop because a date has passed.
 //!
 //! # Where an identity comes from
 //!

@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, RwLockReadGuard, RwLockWriteGuard};
 
 use raftmap_process::wait::PollingRwLock;
+use rustls::pki_types::CertificateDer;
 
 use super::greet::EstablishedPeerConnection;
 use super::link::{self, DesiredLinkState, LinkToPeer, PeerConnectionReceiver};
@@ -63,6 +64,13 @@ impl PeerLinks {
 }
 
 impl PeerTransportState {
+    /// Returns whether this node or one of its peers runs with `certificate`.
+    pub(crate) fn is_used_by_member(&self, certificate: &CertificateDer<'_>) -> bool {
+        let mut peers = self.links.all().into_iter().filter_map(|link| link.member_certificate());
+        self.trust.own_certificate() == *certificate
+            || peers.any(|peer| peer.chain.first() == Some(certificate))
+    }
+
     /// Replaces the set of peers and their addresses. See [`PeerTransport::set`](super::PeerTransport::set).
     pub(super) fn set_peer_addresses(self: &Arc<Self>, mut peers: BTreeMap<u64, Vec<Arc<str>>>) {
         peers.remove(&self.node);
