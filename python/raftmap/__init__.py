@@ -147,8 +147,8 @@ def start(
     `members` has each member's "host:port", and `identity` is the directory from `new_secret`. Behind a NAT,
     `listen` is the machine's own "IP:PORT", or ":PORT" for every interface.
 
-    A member that listens beyond loopback refuses a `path` in memory (tmpfs) or in a container's writable
-    layer, where a reboot or the container's removal deletes it. `allow_ephemeral_storage` accepts that loss.
+    A member that listens beyond loopback refuses a `path` that can lose its data: in memory (tmpfs), in a
+    container's writable layer or emptyDir, or on NFS. `allow_ephemeral_storage` accepts that loss.
 
     This works under gunicorn with or without `--preload`, under `uvicorn --workers`, and with reloaders. A
     forked child can take over once it has made its first call. A map that was pickled is only a client.

@@ -87,7 +87,7 @@ pub enum ListenError {
     /// The listener would serve other machines from a node whose directory does not last, as for
     /// [`StartError::EphemeralStorage`](crate::errors::StartError::EphemeralStorage).
     #[error(
-        "{} is {place}, and this listener serves other machines at {address}: put the directory on a disk, in a container on \
+        "{} is {place}, and this listener serves other machines at {address}: put the directory on a local disk, in a container on \
          a volume; if its data may be lost, use `Node::temporary` or `NodeOptions::allow_ephemeral_storage`",
         dir.display()
     )]

@@ -255,10 +255,10 @@ pub enum StartError {
         /// The cause, and what to do.
         why: String,
     },
-    /// The node would serve other machines from a directory that a reboot or the removal of its container deletes.
+    /// The node would serve other machines from a directory that can lose its data, as in memory or on NFS.
     /// Nothing was touched.
     #[error(
-        "{} is {place}, and this node serves other machines at {listen}: put the directory on a disk, in a container on a \
+        "{} is {place}, and this node serves other machines at {listen}: put the directory on a local disk, in a container on a \
          volume; if its data may be lost, set `NodeOptions::allow_ephemeral_storage`",
         dir.display()
     )]

@@ -281,8 +281,8 @@ impl NodeOptions {
         Self { log_growth: LogGrowthPolicy::Fixed, ..self }
     }
 
-    /// Lets a node that listens beyond loopback keep its data directory in memory (tmpfs, ramfs), in a container's
-    /// writable layer (overlay) or on a mount without write barriers. Without this call, its start fails with [`StartError::EphemeralStorage`].
+    /// Lets a node that listens beyond loopback keep its data directory in memory, in a container's writable layer or
+    /// `emptyDir`, on NFS or SMB, or on a mount without write barriers. Without this call, its start fails with [`StartError::EphemeralStorage`].
     ///
     /// A reboot, or the removal of the container, then deletes the node's data. If that happens to most members at once,
     /// **acknowledged writes are lost**. So use this only for data that you can lose, as in a test, or for an overlay

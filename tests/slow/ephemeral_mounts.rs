@@ -6,12 +6,13 @@ use support::{CommandOutput, RunningProcess, free_address, raftmap_command};
 
 use crate::process::wrapped;
 
-/// The kinds of file systems, each with the command that mounts one at `volume`.
-const MOUNTS: [(&str, &str); 3] = [
-    ("tmpfs", "mount -t tmpfs none volume"),
-    ("ramfs", "mount -t ramfs none volume"),
+/// What the refusal names, each with the command that mounts it at `volume`.
+const MOUNTS: [(&str, &str); 4] = [
+    ("(tmpfs)", "mount -t tmpfs none volume"),
+    ("(ramfs)", "mount -t ramfs none volume"),
+    ("emptyDir", "mkdir -p kubernetes.io~empty-dir/data && mount --bind kubernetes.io~empty-dir/data volume"),
     (
-        "overlay",
+        "(overlay)",
         "mount -t tmpfs none layers && mkdir layers/lower layers/upper layers/work &&
          mount -t overlay -o lowerdir=layers/lower,upperdir=layers/upper,workdir=layers/work none volume",
     ),
@@ -42,7 +43,7 @@ fn serve_refuses_each_ephemeral_mount_for_other_machines_unless_that_is_allowed(
 
         for flags in [everywhere(), format!("{} {redis}", on_loopback())] {
             let refused = CommandOutput::run(&mut serve(&flags)).expect_code(5);
-            assert!(refused.stderr.contains(&format!("({kind})")), "{refused:?}");
+            assert!(refused.stderr.contains(kind), "{refused:?}");
             assert!(
                 refused.stderr.contains("--allow-ephemeral-storage") && refused.stdout.is_empty(),
                 "{refused:?}"

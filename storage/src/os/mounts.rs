@@ -6,7 +6,8 @@
 //!    also needs a [token](super::tenure).
 //! 2. Does synced data survive a power cut? If not, [`volatile_storage_reason`] gives the text for a warning.
 //! 3. Might a quota stop writes although free space is reported? If so, [`hidden_quota`] describes the quota.
-//! 4. Do the files end with the machine's run or with a container? If so, [`ephemeral_storage`] names the file system.
+//! 4. Do the files end with the machine's run or with a container, or are they on a network? If so, [`ephemeral_storage`]
+//!    names the file system.
 //!
 //! On other systems, which have no such list, the last three report no problem.
 
@@ -169,15 +170,11 @@ pub(super) fn volatile_storage_reason(dir: &File) -> Option<String> {
     non_durability_reason(&mounts, id)
 }
 
-/// Describes the file system of `dir` if a reboot, a power cut or the removal of a container loses its data. If `dir`
+/// Describes the file system of `dir` if a reboot, a power cut, a network fault or the removal of a container loses its data. If `dir`
 /// does not exist, this judges the file system on which it would be created. Changes nothing.
 #[cfg(target_os = "linux")]
 pub fn ephemeral_storage(dir: &Path) -> Option<String> {
     use rustix::fs::{Mode, OFlags};
-
-    const TMPFS: u32 = 0x0102_1994;
-    const RAMFS: u32 = 0x8584_58F6;
-    const OVERLAY: u32 = 0x794C_7630;
 
     // `O_PATH` needs no permission to read the directory.
     let open = |path: &Path| BaseDir::CURRENT.open_with(path, OFlags::PATH, Mode::empty()).ok();
@@ -198,13 +195,31 @@ pub fn ephemeral_storage(dir: &Path) -> Option<String> {
     }
 
     // There may be no `/proc`, and after a `chroot` the list lacks the mount of the root.
-    let kind = match rustix::fs::fstatfs(&nearest).ok()?.f_type as u32 {
-        TMPFS => "tmpfs",
-        RAMFS => "ramfs",
-        OVERLAY => "overlay",
-        _ => return None,
+    let kind = unsafe_kind(&rustix::fs::fstatfs(&nearest).ok()?)?;
+    Mount { kind, ..Mount::default() }.describe_if_ephemeral()
+}
+
+/// Returns the name of a file system that may lose data, by the magic number that statfs(2) has reported.
+fn unsafe_kind(found: &rustix::fs::StatFs) -> Option<&'static str> {
+    match found.f_type as u32 {
+        0x0102_1994 => Some("tmpfs"),
+        0x8584_58F6 => Some("ramfs"),
+        0x794C_7630 => Some("overlay"),
+        0x6969 => Some("nfs"),
+        _ => None,
+    }
+}
+
+/// Returns the [`unsafe_kind`] of the file system that holds the file behind a loop device. `device` is the folder in
+/// which sysfs describes that device, or a partition of it.
+fn unsafe_kind_behind_loop(device: &Path) -> Option<&'static str> {
+    let read = |name| read_proc_file(device.join(name)).ok();
+    let line = read("loop/backing_file").or_else(|| read("../loop/backing_file"))?;
+    let path = match line.strip_suffix(" (deleted)\n") {
+        Some(deleted) => Path::new(deleted).parent()?,
+        None => Path::new(line.trim_end()),
     };
-    Mount { id: 0, at: "", kind, source: "", options: "" }.describe_if_ephemeral()
+    unsafe_kind(&rustix::fs::statfs(path).ok()?)
 }
 
 /// Returns `None`, because other systems do not tell a RAM disk from any other.
@@ -247,9 +262,11 @@ fn mount_id_of(dir: &File) -> io::Result<u32> {
 }
 
 /// One line of `mountinfo`.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Mount<'a> {
     id: u32,
+    /// The folder of the file system that is mounted.
+    root: &'a str,
     /// The mount point.
     at: &'a str,
     /// The kind of file system, as in `tmpfs`.
@@ -273,10 +290,11 @@ impl<'a> Mount<'a> {
         let mut file_system = file_system.split(' ');
 
         let id = mount.next()?.parse().ok()?;
-        let at = mount.nth(3)?;
+        let root = mount.nth(2)?;
+        let at = mount.next()?;
         let kind = file_system.next()?;
         let source = file_system.next()?;
-        Some(Self { id, at, kind, source, options: file_system.next().unwrap_or_default() })
+        Some(Self { id, root, at, kind, source, options: file_system.next().unwrap_or_default() })
     }
 
     /// Returns the first option of the file system that satisfies `wanted`.
@@ -295,9 +313,15 @@ impl<'a> Mount<'a> {
         Some(format!("{} has quotas for users or groups (`{}`)", self.at, option))
     }
 
+    /// Returns the kind of file system that finally stores the data, as far as that is unsafe behind a loop device.
+    fn storing_kind(&self) -> &'a str {
+        let Some(number) = self.source.strip_prefix("/dev/loop") else { return self.kind };
+        unsafe_kind_behind_loop(Path::new(&format!("/sys/class/block/loop{number}"))).unwrap_or(self.kind)
+    }
+
     /// Returns whether the mount stores its files in RAM.
     fn is_memory(&self) -> bool {
-        matches!(self.kind, "tmpfs" | "ramfs" | "rootfs" | "devtmpfs")
+        matches!(self.storing_kind(), "tmpfs" | "ramfs" | "rootfs" | "devtmpfs")
             || ["/dev/ram", "/dev/zram"].iter().any(|device| self.source.starts_with(device))
     }
 
@@ -307,12 +331,12 @@ impl<'a> Mount<'a> {
         self.option(|option| option.ends_with("nobarrier") || option == "barrier=0")
     }
 
-    /// Names the file system and what loses its data, if it is in memory, does not flush, or is of a kind that containers
-    /// run on.
+    /// Names the file system and what loses its data, if anything is known to.
     #[cfg(any(target_os = "linux", test))]
     fn describe_if_ephemeral(&self) -> Option<String> {
+        let kind = self.storing_kind();
         if self.is_memory() {
-            return Some(format!("in memory ({}), where a reboot deletes it", self.kind));
+            return Some(format!("in memory ({kind}), where a reboot deletes it"));
         }
 
         if let Some(option) = self.option_without_barriers() {
@@ -321,10 +345,26 @@ impl<'a> Mount<'a> {
             ));
         }
 
-        let is_layer = matches!(self.kind, "overlay" | "fuse.fuse-overlayfs" | "aufs");
-        is_layer.then(|| {
-            format!("in a container's writable layer ({}), which is deleted with the container", self.kind)
-        })
+        let folders = Vec::from_iter(self.root.split('/'));
+        if folders.contains(&"kubernetes.io~empty-dir") {
+            return Some("in an emptyDir, which is deleted with its pod".into());
+        }
+        if folders
+            .windows(4)
+            .any(|path| matches!(path, ["io.containerd.grpc.v1.cri", "containers", _, "volumes"]))
+        {
+            return Some("in an image's unnamed volume, which is deleted with the container".into());
+        }
+
+        match kind {
+            "overlay" | "fuse.fuse-overlayfs" | "aufs" => {
+                Some(format!("in a container's writable layer ({kind}), which is deleted with the container"))
+            }
+            "nfs" | "nfs4" | "cifs" | "smb3" => {
+                Some(format!("on a network file system ({kind}), which can lose synced writes"))
+            }
+            _ => None,
+        }
     }
 }
 
@@ -332,7 +372,7 @@ impl<'a> Mount<'a> {
 fn non_durability_reason(mounts: &[Mount<'_>], id: u32) -> Option<String> {
     let mount = mounts.iter().find(|mount| mount.id == id)?;
     if mount.is_memory() {
-        return Some(format!("{} is in memory ({})", mount.at, mount.kind));
+        return Some(format!("{} is in memory ({})", mount.at, mount.storing_kind()));
     }
 
     if mount.kind == "overlay" {
@@ -419,11 +459,50 @@ garbage
         check("ext4 /dev/zram1", Some("in memory (ext4)"));
         check("overlay overlay", Some("writable layer (overlay)"));
         check("fuse.fuse-overlayfs fuse-overlayfs", Some("writable layer (fuse.fuse-overlayfs)"));
+        check("nfs4 server:/export", Some("network file system (nfs4)"));
+        check("cifs //server/share", Some("network file system (cifs)"));
         check("ext4 /dev/sda", None);
         check("fuse.bindfs /volume", None);
 
         let unflushed = Mount::parse("1 1 8:1 / /mnt rw - ext4 /dev/sda rw,nobarrier").unwrap();
         assert!(unflushed.describe_if_ephemeral().unwrap().contains("without write barriers (`nobarrier`)"));
+    }
+
+    #[test]
+    fn folders_that_end_with_their_pod_or_container_are_ephemeral_and_named_volumes_are_not() {
+        for (root, is_ephemeral) in [
+            ("/var/lib/kubelet/pods/4f/volumes/kubernetes.io~empty-dir/data", true),
+            ("/pods/4f/volumes/kubernetes.io~empty-dir/data/sub-path", true),
+            ("/var/lib/containerd/io.containerd.grpc.v1.cri/containers/9a/volumes/7c", true),
+            ("/var/lib/kubelet/pods/4f/volumes/kubernetes.io~csi/pvc-1/mount", false),
+            ("/var/lib/docker/volumes/raftmap/_data", false),
+            ("/srv/containers/raftmap/volumes/data", false),
+        ] {
+            let line = format!("1 1 8:1 {root} /var/lib/raftmap rw - ext4 /dev/sda1 rw");
+            assert_eq!(
+                Mount::parse(&line).unwrap().describe_if_ephemeral().is_some(),
+                is_ephemeral,
+                "{root}"
+            );
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_loop_device_and_its_partitions_are_judged_by_the_place_of_their_file() {
+        let device = tempfile::tempdir().unwrap();
+        let partition = device.path().join("loop0p1");
+        fs::create_dir(&partition).unwrap();
+        fs::create_dir(device.path().join("loop")).unwrap();
+
+        for (file, kind) in [
+            ("/dev/shm", Some("tmpfs")),
+            ("/dev/shm/image (deleted)", Some("tmpfs")),
+            ("/proc/version", None),
+        ] {
+            fs::write(device.path().join("loop/backing_file"), format!("{file}\n")).unwrap();
+            assert_eq!([device.path(), &partition].map(unsafe_kind_behind_loop), [kind; 2], "{file}");
+        }
     }
 
     #[test]

@@ -15,7 +15,6 @@ class Image:
     root: Path
     user: str = "0:0"
     variables: dict[str, str] = field(default_factory=dict)
-    volumes: list[str] = field(default_factory=list)
     entrypoint: list[str] = field(default_factory=list)
     command: list[str] = field(default_factory=list)
 
@@ -49,7 +48,7 @@ def build(sandbox: Sandbox) -> Image:
             case "ENV":
                 image.variables |= dict(pair.split("=", 1) for pair in shlex.split(rest))
             case "VOLUME":
-                image.volumes += rest.split()
+                raise Failed("an unnamed volume would hide a forgotten one from the node's check of its storage")
             case "ENTRYPOINT":
                 image.entrypoint = json.loads(rest)
             case "CMD":
@@ -57,6 +56,4 @@ def build(sandbox: Sandbox) -> Image:
             case _:
                 raise Failed(f"this check does not know the instruction: {line}")
     require(image.user.partition(":")[0] not in ("0", "root"), "the image runs as root")
-    data = Path(image.variables["RAFTMAP_DIR"])
-    require(any(map(data.is_relative_to, image.volumes)), "the image's data directory is not in a volume")
     return image

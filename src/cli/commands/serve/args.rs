@@ -152,8 +152,8 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "RAFTMAP_DISK_QUOTA", value_name = "SIZE", value_parser = size::parse_size_with_unit::<{ 1 << 20 }>)]
     #[arg(help_heading = RESOURCES_FLAGS)]
     pub(super) disk_quota: Option<u64>,
-    /// Serve other machines although the data directory is in memory (tmpfs) or in a container's writable layer, where a
-    /// reboot or the container's removal deletes it
+    /// Serve other machines although the data directory can lose its data: in memory (tmpfs), in a container's
+    /// writable layer or emptyDir, or on NFS
     #[arg(long, env = "RAFTMAP_ALLOW_EPHEMERAL_STORAGE")]
     #[arg(help_heading = RESOURCES_FLAGS)]
     allow_ephemeral_storage: bool,
