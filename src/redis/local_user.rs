@@ -6,6 +6,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use raftmap_net::listen::unmapped;
+use raftmap_process::check_names_one_user;
 use rustix::process::geteuid;
 
 /// What the system knows about one socket.
@@ -17,6 +18,8 @@ struct SocketEntry {
 
 /// Checks that the system tells who owns a socket, by asking about this process's listener at `address`.
 pub(super) fn check_users_are_known(address: SocketAddr) -> io::Result<()> {
+    check_names_one_user(geteuid().as_raw())?;
+
     let address = unmapped(address);
     let anywhere =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -34,6 +37,7 @@ pub(super) fn is_on_this_machine(client: SocketAddr, listener: SocketAddr) -> bo
 pub(super) fn check_is_own_user(client: SocketAddr, listener: SocketAddr) -> Result<(), String> {
     match find_socket(unmapped(client), unmapped(listener)) {
         Ok(SocketEntry { is_listening: false, user: Some(user) }) => {
+            check_names_one_user(user).map_err(|error| format!("an unknown user ({error})"))?;
             if user == 0 || user == geteuid().as_raw() { Ok(()) } else { Err(format!("user {user}")) }
         }
         // If the client's socket is gone, Linux answers with any listener on the client's port.

@@ -75,7 +75,7 @@ pub enum ListenError {
         address: SocketAddr,
     },
     /// Without a password or a client CA, the listener must know which user a connection belongs to. Only Linux tells
-    /// that, and only to a process that may use netlink. Configure a password.
+    /// that, and only to a process that may use netlink, and is not `nobody` in a user namespace. Configure a password.
     #[error("cannot tell which user connects to {address}: the Redis protocol needs a password file here")]
     #[non_exhaustive]
     UnknownUsers {

@@ -44,7 +44,7 @@ pub mod wait;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use fork::{ParentOnly, without_forks};
-pub use peer::peer_user;
+pub use peer::{check_names_one_user, peer_user};
 pub use proc_files::read_proc_file;
 
 /// Locks `mutex`, ignoring poison. No code of this package leaves a value half changed when it panics.

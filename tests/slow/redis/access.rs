@@ -146,3 +146,23 @@ fn a_certificate_that_expires_or_that_the_cluster_refuses_loses_the_redis_port()
     }
     staying.assert_replies_start_with("GET token", "$7 private");
 }
+
+/// Linux shows every user whom a namespace does not map as `nobody`.
+#[test]
+fn nobody_in_a_user_namespace_needs_a_password_and_exits_in_order_without_one() {
+    let home = tempfile::tempdir().unwrap();
+    raftmap::net::identity::new_cluster(&home.path().join("secret")).unwrap();
+    let line = format!(
+        "serve --exit-with-stdin --dir data --identity secret --listen {} --redis 127.0.0.1:0",
+        support::free_address()
+    );
+    let mut serve = support::raftmap_command(&Vec::from_iter(line.split(' ')));
+    serve.current_dir(&home);
+
+    let mut serve = crate::process::wrapped(&["unshare", "--map-user=65534", "--map-group=65534"], &serve);
+    let refused = support::CommandOutput::run(&mut serve).expect_code(2);
+    assert!(
+        refused.stderr.contains("needs a password file") && !refused.stderr.contains("dropped"),
+        "{refused:?}"
+    );
+}

@@ -113,7 +113,10 @@ pub(crate) async fn run(mut args: ServeArgs) -> CliCommandResult {
         }
 
         // The Redis listener runs until it is dropped.
-        let listener = serve_redis(&node, redis.as_ref(), report).await?;
+        let listener = match serve_redis(&node, redis.as_ref(), report).await {
+            Ok(listener) => listener,
+            Err(failure) => return shut_down_node(node, report).await.and(Err(failure)),
+        };
         let clerk = node.clerk();
         let keep_listener = async {
             match &redis {
@@ -192,8 +195,10 @@ async fn serve_redis(
     report: impl Fn(&str),
 ) -> Result<Option<redis::Listener>, CliFailure> {
     let Some(options) = options else { return Ok(None) };
-    let listener =
-        redis::listen(clerk, options).await.map_err(|error| CliFailure::not_done(chain(&error)))?;
+    let listener = redis::listen(clerk, options).await.map_err(|error| match error {
+        redis::ListenError::Bind { .. } => CliFailure::not_done(chain(&error)),
+        _ => CliFailure::usage(chain(&error)),
+    })?;
     report(&format!("speaks the Redis protocol on {}", listener.address()));
     Ok(Some(listener))
 }
