@@ -132,7 +132,7 @@ async fn serve_connection(
         }
 
         activity.awaits_response.store(true, Relaxed);
-        let response = state.respond(request.method(), request.uri().path()).await;
+        let response = state.respond(request.map(drop)).await;
         activity.awaits_response.store(false, Relaxed);
         Ok::<_, Infallible>(response)
     });
@@ -193,6 +193,12 @@ mod tests {
         for (fields, code) in [(100, "200"), (101, "431")] {
             assert_eq!(send_slowly(vec![format!("{GET}{}\r\n", "a: b\r\n".repeat(fields))]).await.0, [code]);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_status_page_is_refused_under_a_foreign_name() {
+        let get = |host| format!("GET / HTTP/1.1\r\nhost: {host}\r\n\r\n");
+        assert_eq!(send_slowly(vec![get("page.example"), get("localhost")]).await.0, ["403", "200"]);
     }
 
     #[tokio::test(start_paused = true)]

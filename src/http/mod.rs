@@ -40,6 +40,7 @@ mod absences;
 mod connections;
 mod history;
 mod members;
+mod rebinding;
 mod routes;
 
 use std::io;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{self, HeaderValue};
-use hyper::{Method, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -20,6 +20,7 @@ use super::absences::Absences;
 use super::history::{self, CounterSample, CounterSampleHistory};
 use super::lock;
 use super::members::{member_rows, own_status_row};
+use super::rebinding::may_be_rebound;
 use crate::admin::{cluster_status, printable};
 use crate::cluster::{Monitor, Readiness};
 use crate::{Error, Result, chain};
@@ -104,8 +105,14 @@ pub(super) struct HttpState {
 
 impl HttpState {
     /// Returns the response to a request.
-    pub(super) async fn respond(self: &Arc<Self>, method: &Method, path: &str) -> Response<Full<Bytes>> {
-        let HttpReply { code, content_type, body } = match path {
+    pub(super) async fn respond(self: &Arc<Self>, request: Request<()>) -> Response<Full<Bytes>> {
+        let method = request.method();
+        let members = self.monitor().map(|monitor| monitor.published_members()).unwrap_or_default();
+        let HttpReply { code, content_type, body } = match request.uri().path() {
+            _ if may_be_rebound(&request, &members) => HttpReply::text_line(
+                StatusCode::FORBIDDEN,
+                "this host name could be a web page's: use the node's IP address, or its name in the list of members",
+            ),
             _ if method != Method::GET && method != Method::HEAD => {
                 HttpReply::text_line(StatusCode::METHOD_NOT_ALLOWED, "this listener is read only: use GET")
             }

@@ -23,7 +23,7 @@ use crate::server::io::node_state::SharedNodeState;
 use crate::server::io::signals::NodeSignals;
 use crate::server::running::NodeLink;
 use crate::wire::client::{Metrics, NodeStatus, RequestBody, ResponseBody};
-use crate::wire::members::Address;
+use crate::wire::members::{Address, MemberStatus};
 use crate::wire::report::{NodeReport, Readiness};
 
 /// How long a readiness check waits for a quorum to confirm the leader, and for this node to catch up.
@@ -209,6 +209,11 @@ impl Monitor {
             NodeAccess::Host => None,
             NodeAccess::SharedMember(access) => Some(access.node_in_this_process()?.link.shared.clone()),
         }
+    }
+
+    /// Returns the members as the node has last published them, without a request.
+    pub(crate) fn published_members(&self) -> Vec<MemberStatus> {
+        self.signals.views.borrow().members.clone()
     }
 
     /// Returns each member's id, and whether this node has a connection to that member.

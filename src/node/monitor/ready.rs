@@ -110,8 +110,7 @@ impl Monitor {
         // node that is alone, or still applies entries, may have been too slow itself.
         let is_behind = report.as_ref().is_some_and(|report| report.status.applied < report.status.committed);
         let is_leaderless = report.as_ref().is_some_and(|report| report.status.leader.is_none());
-        let published =
-            || Members { members: self.signals.views.borrow().members.clone(), ..Members::default() };
+        let published = || Members { members: self.published_members(), ..Members::default() };
         let members = report.and_then(|report| report.members).unwrap_or_else(published);
         let lacks_quorum = match obstacle {
             Error::NoLeader => true,
