@@ -36,7 +36,7 @@ pub enum InternalSpace {
     Locks = b'l',
     /// What each typed map has recorded of itself.
     TypedMaps = b't',
-    /// The prefixes under which each member serves Redis clients.
+    /// The prefixes under which the cluster serves Redis clients.
     RedisPrefixes = b'r',
     /// What the Python package keeps for Django, `limits` and `memoize`. Some of it is disposable.
     Python = b'p',

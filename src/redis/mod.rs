@@ -191,6 +191,7 @@
 // | `evaluation`       | runs the commands of several clients on one draft            |
 // | `scripts`          | Lua scripts; `no_scripts` replaces it without that feature   |
 // | `database`         | the prefixes of numbered databases                           |
+// | `prefix_setting`   | keeps those prefixes the same in the whole cluster           |
 // | `channels`         | `PUBLISH`                                                    |
 // | `events`           | subscriptions to messages and keyspace events                |
 // | `health`           | whether a quorum is reachable, and when to close connections |
@@ -217,6 +218,7 @@ mod local_user;
 #[cfg(not(feature = "redis-scripts"))]
 mod no_scripts;
 mod options;
+mod prefix_setting;
 mod queues;
 mod reply;
 #[doc(hidden)]
@@ -251,6 +253,7 @@ use self::health::QuorumHealth;
 use self::no_scripts::LuaScriptEngine;
 use self::options::Credentials;
 pub use self::options::{ListenError, Options};
+use self::prefix_setting::PrefixSetting;
 #[cfg(feature = "redis-scripts")]
 use self::scripts::LuaScriptEngine;
 use self::session::RedisSession;
@@ -278,6 +281,7 @@ struct RedisServerState {
     /// The TLS configuration and the password.
     access: Credentials,
     certificates: CertificateChecker,
+    prefixes: PrefixSetting,
     /// The store of each database, indexed by the database's number. Database 0 always exists.
     stores: Vec<RedisDatabaseStore>,
     /// Whether the listener was given a prefix, and with it the keys that `FLUSHDB` may delete.
@@ -310,6 +314,7 @@ async fn start_listener(clerk: &Clerk, options: &Options) -> Result<Listener, Li
     let server = RedisServerState {
         access: options.load_access_control()?,
         certificates: CertificateChecker::new(clerk.with_deadline(options.deadline)),
+        prefixes: PrefixSetting::new(clerk, options),
         stores: databases
             .map(|database| RedisDatabaseStore::new(clerk, database, scripts.clone(), options.deadline))
             .collect(),
@@ -337,11 +342,12 @@ async fn start_listener(clerk: &Clerk, options: &Options) -> Result<Listener, Li
 
     let server = Arc::new(server);
 
-    // One task accepts connections and monitors the quorum. It owns the connections' tasks, so they end with it.
-    let deadline = options.deadline;
+    // One task accepts connections, and monitors the quorum and the prefixes. It owns the connections' tasks, so they end with it.
+    let Options { deadline, replace_prefixes, .. } = *options;
     let task = tokio::spawn(boxed(async move {
         tokio::select! {
             () = accept_connections(socket, server.clone()) => {}
+            never = server.prefixes.follow(replace_prefixes) => match never {},
             never = server.health.monitor_quorum(&server.stores[0].database.subscriber_counts, deadline) => match never {},
         }
     }));
@@ -422,11 +428,15 @@ async fn serve_connection(
             permit.warn(&format!("a Redis client is refused: {why}"));
             return connection::refuse(stream, &why).await;
         }
+        if let Err(why) = server.prefixes.check().await {
+            return connection::refuse(stream, &why).await;
+        }
 
         let cut_off = server.health.wait_until_quorum_lost(opened);
         let session = RedisSession::new(server.clone(), id, own_address);
         tokio::select! {
             ended = connection::serve_redis_session(stream, session, permit, cut_off) => ended,
+            why = server.prefixes.wait_until_refused() => Err(io::Error::other(why)),
             Some(why) = async { Some(server.certificates.wait_until_refused(certificate.as_ref()?).await) } => {
                 Err(io::Error::other(why))
             }

@@ -47,7 +47,12 @@ pub struct Options {
     /// The list is empty by default: database 0 is then the only database, and has all keys. `FLUSHDB` and `FLUSHALL`
     /// are then refused, unless the listener serves a handle [`within`](crate::Clerk::within) a prefix. To let them
     /// delete every key of the map, give one empty prefix.
+    ///
+    /// A cluster stores the prefixes of its first listener, and a listener with other prefixes refuses its clients. To serve
+    /// other keys on another port, give that listener a handle `within` their prefix.
     pub prefixes: Vec<String>,
+    /// Whether the listener replaces the prefixes that its cluster has stored, when it starts. False by default.
+    pub replace_prefixes: bool,
     /// The address that `SENTINEL` gives to clients. By default, each client gets the address at which its connection
     /// arrived.
     pub advertise: Option<Address>,
@@ -177,6 +182,7 @@ impl Options {
             password_file: None,
             piped_password: Arc::default(),
             prefixes: Vec::new(),
+            replace_prefixes: false,
             advertise: None,
             #[cfg(feature = "redis-scripts")]
             scripts: true,

@@ -44,6 +44,7 @@ mod parts;
 mod put_many;
 mod readiness;
 mod recipes;
+mod redis_prefixes;
 mod restored;
 mod shared_member;
 mod small_limits;

@@ -200,7 +200,14 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("src/mapreduce", &["crate::mapreduce", PUBLIC_API]),
     (
         "src/redis",
-        &["crate::redis", PUBLIC_API, "crate::Turn", "crate::storage::os::ephemeral_storage", "raftmap_net"],
+        &[
+            "crate::redis",
+            PUBLIC_API,
+            "crate::InternalSpace",
+            "crate::Turn",
+            "crate::storage::os::ephemeral_storage",
+            "raftmap_net",
+        ],
     ),
     ("src/typed", &["crate::typed", PUBLIC_API]),
     ("src/blocking", &["crate"]),

@@ -29,6 +29,9 @@ pub(crate) async fn start_three(flags: &[&str]) -> (Cluster, [String; 3]) {
     cluster.call(&["add", "n", "0"]).expect_code(0);
     let port = |id| Some(cluster.log(id).split_once(LISTENING_LOG_PREFIX)?.1.split_once('\n')?.0.to_owned());
     let ports = [1, 2, 3].map(|id| eventually_blocking("the port", || port(id)));
+    for port in &ports {
+        eventually_blocking("the port to serve", || connect(port).pipeline("ECHO x") == "$1 x");
+    }
     (cluster, ports)
 }
 

@@ -1,9 +1,6 @@
 //! `--redis-prefix`, and commands over many keys.
 
-use std::net::TcpStream;
-
-use raftmap::kv::InternalSpace;
-use support::{Cluster, eventually, free_address, run};
+use support::run;
 
 use super::{connect, start};
 
@@ -65,30 +62,6 @@ async fn a_listener_on_a_handle_with_a_prefix_flushes_that_prefix() {
         let listener = raftmap::redis::listen(&map.within(prefix), &options).await.unwrap();
         connect(&listener.address().port().to_string()).assert_replies_start_with("FLUSHDB", reply);
         assert_eq!(map.len().await.unwrap(), left);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_member_serves_no_redis_client_while_another_member_has_other_prefixes() {
-    let addresses = [(); 3].map(|()| free_address());
-    let address = |id: u64| addresses[id as usize - 1];
-    let mut cluster = Cluster::start(&[]).await;
-    let restart = |cluster: &mut Cluster, id, prefix| {
-        cluster.kill(id);
-        cluster.spawn_with(id, &["--redis", &address(id).to_string(), "--redis-prefix", prefix]);
-    };
-
-    restart(&mut cluster, 1, "old/");
-    let records = cluster.clerk().internal(InternalSpace::RedisPrefixes);
-    eventually("the first prefix", async || records.get("1").await.unwrap().is_some()).await;
-    restart(&mut cluster, 2, "new/");
-    eventually("the refusal", async || cluster.log(2).contains(r#"node 1 has the prefixes ["old/"]"#)).await;
-    eventually("the port to close", async || TcpStream::connect(address(2)).is_err()).await;
-    assert!(TcpStream::connect(address(1)).is_ok());
-
-    restart(&mut cluster, 1, "new/");
-    for id in [1, 2] {
-        eventually("the port to open", async || TcpStream::connect(address(id)).is_ok()).await;
     }
 }
 

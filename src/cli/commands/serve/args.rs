@@ -198,6 +198,10 @@ pub(crate) struct ServeArgs {
     )]
     #[arg(help_heading = REDIS_FLAGS)]
     redis_prefix: Vec<String>,
+    /// Make this node's prefixes those of the cluster. Members with other prefixes then refuse their Redis clients
+    #[arg(long, env = "RAFTMAP_REDIS_REPLACE_PREFIXES", requires = "redis")]
+    #[arg(help_heading = REDIS_FLAGS)]
+    redis_replace_prefixes: bool,
     /// The address of the Redis listener that SENTINEL gives to clients. Default: the one at which their connection arrived
     #[arg(long, env = "RAFTMAP_REDIS_ADVERTISE", value_name = "HOST:PORT", value_parser = parse_server_address, requires = "redis")]
     #[arg(help_heading = REDIS_FLAGS)]
@@ -405,6 +409,7 @@ impl ServeArgs {
         options.tls = self.redis_tls.clone();
         options.password_file = self.redis_password_file.clone();
         options.prefixes = self.redis_prefix.clone();
+        options.replace_prefixes = self.redis_replace_prefixes || self.id.is_none();
         options.advertise = self.redis_advertise.clone();
         options.scripts = !self.redis_no_scripts;
         options.deadline = self.redis_deadline.unwrap_or(options.deadline);

@@ -13,7 +13,6 @@
 //! members. In that case the process does not exit, but returns to step 2.
 
 mod args;
-mod redis_prefixes;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -113,20 +112,10 @@ pub(crate) async fn run(mut args: ServeArgs) -> CliCommandResult {
         }
 
         // The Redis listener runs until it is dropped.
-        let listener = match serve_redis(&node, redis.as_ref(), report).await {
+        let _listener = match serve_redis(&node, redis.as_ref(), report).await {
             Ok(listener) => listener,
             Err(failure) => return shut_down_node(node, report).await.and(Err(failure)),
         };
-        let clerk = node.clerk();
-        let keep_listener = async {
-            match &redis {
-                Some(options) if !is_standalone => {
-                    redis_prefixes::serve_while_members_agree(&clerk, id, options, listener, report).await
-                }
-                Some(_) | None => std::future::pending().await,
-            }
-        };
-        let mut keep_listener = std::pin::pin!(keep_listener);
         report(&format!("{SERVE_LISTENING_MESSAGE} {listen}"));
         for message in startup_hint.iter().flatten() {
             output::print_note(message);
@@ -151,7 +140,6 @@ pub(crate) async fn run(mut args: ServeArgs) -> CliCommandResult {
                 }
                 return Err(node_stop_failure(fault));
             }
-            failure = &mut keep_listener => return Err(failure),
             signal = &mut stop_signal => signal,
             () = signals::wait_for_stdin_eof(), if exit_with_stdin => "the end of its parent",
             never = report_when_ready(id, ready) => match never {},
