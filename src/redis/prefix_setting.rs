@@ -83,7 +83,7 @@ impl PrefixSetting {
             if has_changed && let Some(other) = other {
                 tracing::error!(
                     "Redis clients are refused, because the cluster has the prefixes {:?}: restart with those, or change them \
-                     with --redis-replace-prefixes",
+                     with `Options::replace_prefixes`",
                     Vec::from_iter(prefixes_in(&other).map(String::from_utf8_lossy))
                 );
             }

@@ -26,6 +26,7 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     ("`NodeOptions::advertise`", "--advertise"),
     ("`NodeOptions::allow_ephemeral_storage`", "--allow-ephemeral-storage"),
     ("`NodeOptions::join`", "--join"),
+    ("`Options::replace_prefixes`", "--redis-replace-prefixes"),
     (
         "`NodeOptions::listen`, and keep that address as the one that others call",
         "--listen, and give that address to --advertise",
