@@ -1,5 +1,6 @@
 """What a program sees of its member. The tests with several processes are in slow/test_workers.py."""
 
+import contextlib
 import functools
 import gc
 import os
@@ -130,12 +131,16 @@ def test_own_reads_ask_the_leader_once_the_process_has_a_second_connection(pair)
 
 
 def test_monitoring_calls_end_at_the_timeout_beside_a_stopped_host(tmp_path, face):
+    def open_in_time():
+        with contextlib.suppress(raftmap.Timeout):
+            return [raftmap.open(tmp_path, timeout=0.05)]
+
     with hosting(tmp_path) as host, raftmap.open(tmp_path, timeout=PATIENCE):
-        with raftmap.open(tmp_path, timeout=0.02) as hasty:
+        with wait_until(open_in_time)[0] as hasty:
             host.stop()
             m = face(hasty)
             assert not m.readiness()
             for call in m.status, m.metrics, m.metrics_text:
                 with pytest.raises(raftmap.Timeout):
                     call()
-        host.resume()
+            host.resume()
