@@ -135,12 +135,15 @@ def test_monitoring_calls_end_at_the_timeout_beside_a_stopped_host(tmp_path, fac
         with contextlib.suppress(raftmap.Timeout):
             return [raftmap.open(tmp_path, timeout=0.05)]
 
-    with hosting(tmp_path) as host, raftmap.open(tmp_path, timeout=PATIENCE):
-        with wait_until(open_in_time)[0] as hasty:
-            host.stop()
-            m = face(hasty)
-            assert not m.readiness()
-            for call in m.status, m.metrics, m.metrics_text:
-                with pytest.raises(raftmap.Timeout):
-                    call()
-            host.resume()
+    with (
+        hosting(tmp_path) as host,
+        raftmap.open(tmp_path, timeout=PATIENCE),
+        wait_until(open_in_time)[0] as hasty,
+    ):
+        host.stop()
+        m = face(hasty)
+        assert not m.readiness()
+        for call in m.status, m.metrics, m.metrics_text:
+            with pytest.raises(raftmap.Timeout):
+                call()
+        host.resume()
