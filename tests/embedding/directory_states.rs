@@ -30,6 +30,38 @@ fn assert_all_say(dir: &Path, words: &str, more_commands: &[&str]) {
 }
 
 #[test]
+fn an_older_copy_that_was_put_back_among_newer_files_is_refused() {
+    let home = tempfile::tempdir().unwrap();
+    let [dir, saved] = ["map", "saved"].map(|name| home.path().join(name));
+    let map = Map::open(&dir).unwrap();
+    map.put("schema", "old").unwrap();
+    map.close().unwrap();
+    support::copy_dir(&dir, &saved);
+
+    let map = Map::open_with(&dir, OpenOptions::new().max_raft_state(1 << 20)).unwrap();
+    for _ in 0..40 {
+        map.put("schema", vec![7; 100_000]).unwrap();
+    }
+    map.close().unwrap();
+
+    let names = Vec::from_iter(fs::read_dir(&saved).unwrap().map(|file| file.unwrap().file_name()));
+    let old_segments = Vec::from_iter(names.iter().filter(|name| name.to_string_lossy().starts_with("seg-")));
+    assert!(old_segments.iter().all(|name| !dir.join(name).exists()), "the log has not moved on");
+    for name in &names {
+        fs::copy(saved.join(name), dir.join(name)).unwrap();
+    }
+    for options in [OpenOptions::new(), shared(), OpenOptions::new().read_only()] {
+        let refused = chain(&Map::open_with(&dir, options).unwrap_err());
+        assert!(refused.contains("the files are from different moments"), "{refused}");
+    }
+
+    for name in old_segments {
+        fs::remove_file(dir.join(name)).unwrap();
+    }
+    assert_eq!(Map::open(&dir).unwrap().get("schema").unwrap().unwrap().value.len(), 100_000);
+}
+
+#[test]
 fn an_unfinished_restore_is_named_at_each_of_its_stages() {
     let home = tempfile::tempdir().unwrap();
     let [backup, marked, without_map] =

@@ -148,6 +148,7 @@ pub(crate) fn walk_log<F: Fs>(
     let newest = newest_opened_segment(survey)?;
     let newest_loaded = load_segment(fs, survey, newest)?;
     let start = first_segment_to_replay(fs, survey, &newest_loaded)?;
+    check_obsolete_segments_are_sealed(fs, survey, start)?;
 
     // Replay segment after segment. The newest segment is already in memory, and is not read twice.
     let mut cached = Some(newest_loaded);
@@ -284,6 +285,38 @@ fn first_segment_to_replay<F: Fs>(
         "missing: the snapshot covers entries up to {base} only, and the oldest segment left is {oldest}"
     );
     Err(OpenError::damaged(&path, 0, what))
+}
+
+/// Refuses a directory in which an older copy of the log ends before the segment `start`. A segment of this log becomes
+/// obsolete only after its SEAL, so one that has none was put back among newer files.
+fn check_obsolete_segments_are_sealed<F: Fs>(
+    fs: &F,
+    survey: &DataDirSurvey,
+    start: SegmentId,
+) -> Result<(), OpenError> {
+    let is_obsolete = |id: SegmentId| id < start && survey.segments.contains_key(&id);
+    for &id in survey.segments.keys().filter(|id| is_obsolete(**id) && !is_obsolete(id.plus(1))) {
+        // Damage to an obsolete segment does no harm.
+        let Ok(segment) = load_segment(fs, survey, id) else { continue };
+        let mut offset = SEGMENT_HEADER_LEN;
+        let mut is_sealed = false;
+        while let FrameReadResult::Valid(frame) = record::read_frame_at(&segment.seed, &segment.bytes, offset)
+        {
+            is_sealed |= matches!(frame.record(), Ok(WalRecord::Seal { .. }));
+            offset += frame.len();
+        }
+
+        if !is_sealed && segment.strongest_witness_from(offset).is_none() {
+            let what = format!(
+                "an older log ends here, and a newer one begins in segment {start}: the files are from different moments; \
+                 copy a data directory only into an empty one; to go on with the newer data instead, delete the segments \
+                 before {}",
+                segment::file_name(start)
+            );
+            return Err(OpenError::damaged(&segment.path, offset, what));
+        }
+    }
+    Ok(())
 }
 
 /// Loads a whole segment that the survey has found.
