@@ -159,8 +159,12 @@ impl OwnerRecord {
     /// Makes the last writer count as [`LastWriter::Unclosed`] until the next close.
     pub(super) fn withdraw_stop_marks(&self) -> io::Result<()> {
         for name in self.base.list(&self.dir)? {
-            if let Some(withdrawn) = stop_mark::withdrawn(&name) {
-                renameat(self.base.fd(), self.dir.join(name), self.base.fd(), self.dir.join(withdrawn))?;
+            let Some(withdrawn) = stop_mark::withdrawn(&name) else { continue };
+            let mark = self.dir.join(name);
+
+            // A new name may need space, which an unlink does not. A log opens without any mark.
+            if renameat(self.base.fd(), &mark, self.base.fd(), self.dir.join(withdrawn)).is_err() {
+                self.base.remove(&mark)?;
             }
         }
         Ok(())

@@ -308,3 +308,18 @@ fn a_running_writer_of_the_same_domain_loses_its_files_where_the_locks_are_wrong
     file.write_at(b"bad", 0).unwrap();
     assert_eq!(fs::read(&segment).unwrap(), b"old");
 }
+
+#[test]
+fn a_local_writer_that_cannot_rename_the_stop_mark_is_not_replaced() {
+    let temp = directory_with_closed_log();
+    let (_wal, tenure) = open_log(temp.path());
+
+    // A folder of the new name makes the rename fail, as a full disk does.
+    let names = OsFs.list(temp.path()).unwrap();
+    let withdrawn = names.iter().find_map(|name| crate::stop_mark::withdrawn(name)).unwrap();
+    fs::create_dir(temp.path().join(withdrawn)).unwrap();
+
+    tenure.announce().unwrap();
+    assert_unclosed(take(temp.path(), 1));
+    tenure.confirm().unwrap();
+}
