@@ -353,6 +353,9 @@ impl Node {
                 node.signals.stop_reason().await
             }
         };
+
+        // A read-only open has nothing to save, so its close succeeds even if a writer has ended it.
+        let reason = reason.filter(|_| !self.backing.options().is_read_only());
         reason.map_or(Ok(()), |reason| Err(reason.into()))
     }
 

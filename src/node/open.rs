@@ -258,7 +258,7 @@ async fn open_to_read(dir: PathBuf, options: OpenOptions) -> Result<Backing, Sta
     let is_hosted = || SharedDir::new(&dir).occupant() == Occupant::Host;
     if is_hosted() {
         match sharing::visit(dir.clone(), options.clone()).await {
-            // The host has hung up, as the command's stand-in does. That one gives way to the open below.
+            // The host has hung up, as the command's stand-in does. The open below waits for that one.
             Err(StartError::Storage(OpenError::InUse { .. })) => {}
             opened => return opened.map(Backing::Follows),
         }

@@ -9,7 +9,6 @@
 //! | a host | | a shared map |
 //! | another writer | a [note](super::member_note), an id other than 1, or peers | a running member |
 //! | another writer | none of these | an unshared map, or a restore |
-//! | readers | | read-only opens |
 //! | no writer | a note of other members, or an id other than 1 | a member that is stopped |
 //!
 //! The answer can be out of date at once. It chooses messages and refusals, and never lets a process write.
@@ -74,7 +73,7 @@ impl DirectoryUse {
         Self { occupant, member, writer_pid: dir.latest_writer_pid(), is_held_through_link }
     }
 
-    /// Returns whether any process has the directory open, other than a guest that may not write.
+    /// Returns whether any process has the directory open, other than one that may not write.
     pub fn is_occupied(&self) -> bool {
         self.occupant != Occupant::Nobody
     }
@@ -105,7 +104,6 @@ impl DirectoryUse {
             (Some(MemberUse { id, .. }), _) => format!("{writer} runs member {id} of a cluster in it"),
             (None, Occupant::Host | Occupant::HostByOtherPath) => format!("{writer} hosts it"),
             (None, Occupant::UnsharedWriter) => format!("{writer} has it open unshared"),
-            (None, Occupant::Readers) => "it is open read-only".into(),
             (None, Occupant::Guests) => "the guests of a shared map wait for a host in it".into(),
             (None, _) => "no process has it open".into(),
         }
@@ -131,12 +129,8 @@ impl DirectoryUse {
             return Some(advice);
         }
 
-        let advice = match self.occupant {
-            Occupant::UnsharedWriter => "let that program open it with `OpenOptions::shared`",
-            Occupant::Readers => "close those opens, and let a program open it with `OpenOptions::shared`",
-            _ => return None,
-        };
-        Some(format!("{}: {advice}", self.describe()))
+        (self.occupant == Occupant::UnsharedWriter)
+            .then(|| format!("{}: let that program open it with `OpenOptions::shared`", self.describe()))
     }
 
     /// Advises a process whose identity is of another cluster than the directory. Returns `None` unless the directory's

@@ -124,18 +124,14 @@ impl OpenOptions {
     /// fails with [`Error::ReadOnly`](crate::Error::ReadOnly). Without a map in the directory, the open fails with
     /// [`StartError::NoMap`](crate::errors::StartError::NoMap).
     ///
-    /// Read-only opens share the directory with each other, and exclude a writer. Keys expire as usual, but only for this open.
-    /// The locks and registrations of a shared map's running processes stay.
+    /// The open never keeps a writer out, and never gives an old value. Once a writer has opened the map, every call fails with
+    /// [`Error::NodeFailed`](crate::Error::NodeFailed): open the map again. The open itself waits for a writer that does not share
+    /// the map. Keys expire as usual, but only for this open. The locks and registrations of a shared map's running processes stay.
     ///
     /// If a process hosts the map as a [shared](Self::shared) one, the open reads through that host instead, and sees its
-    /// writes. Once the map has had no host for half a second, and no guest that may write awaits one, the open takes the
-    /// directory, and excludes a writer from then on. A reader that must never exclude one adds `shared`: it is then
-    /// always a guest, and needs a host.
-    ///
-    /// A new read-only open can also take the directory between two hosts. The takeover then waits until that reader closes the map.
-    ///
-    /// A read-only open excludes a writer by file locks alone. Where those do not reach, as across two FUSE or NFS mounts of one
-    /// volume, its calls fail once a writer has opened the map through the other mount.
+    /// writes. Once the map has had no host for half a second, and no guest that may write awaits one, the open reads the
+    /// files, until the next writer comes. A reader that must outlast restarts adds `shared`: it is then always a guest, and
+    /// needs a host.
     ///
     /// A read-only open never moves a map to tables. With too little `memory` for a map that has no tables, the open fails with
     /// `StartError::Memory`.
@@ -287,7 +283,7 @@ impl OpenOptions {
     /// |---|---|
     /// | `shared()` | runs the map for itself while it has no host, and gives way to any program |
     /// | `shared().read_only()` | continues as with `read_only()` alone if its host exits and no other host follows |
-    /// | `read_only()` alone | takes no lock, and may fail with `OpenError::InUse` if a program starts during the open |
+    /// | `read_only()` alone | goes on reading the moment of its open after a program has started |
     ///
     /// The command waits up to `timeout` for a host that does not answer the open, and for a takeover.
     #[doc(hidden)]

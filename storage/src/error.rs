@@ -284,7 +284,7 @@ fn describe_lock_holder(pid: Option<u32>) -> String {
             format!("this process ({pid}): share the handle that is open, or close it first")
         }
         Some(pid) => format!("process {pid}, which has it open for writing, {ADVICE}"),
-        None => format!("another process, such as a reader or a guest that awaits its host, {ADVICE}"),
+        None => format!("another process, such as a restore or a guest that awaits its host, {ADVICE}"),
     }
 }
 

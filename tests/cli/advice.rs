@@ -39,17 +39,13 @@ fn a_guest_is_told_what_keeps_the_map_from_having_a_host() {
     let dir = tempfile::tempdir().unwrap();
     let as_guest = || Map::open_with(dir.path(), OpenOptions::new().guest().lock_timeout(Duration::ZERO));
 
-    for (options, obstacle) in
-        [(OpenOptions::new(), "has it open unshared"), (OpenOptions::new().read_only(), "is open read-only")]
-    {
-        let open = Map::open_with(dir.path(), options).unwrap();
-        let refused = as_guest().unwrap_err();
-        assert!(matches!(refused, StartError::NoHost { .. }), "{refused}");
-        assert!(refused.to_string().contains(obstacle), "{refused}");
-        let watch = CommandOutput::run(&mut command(dir.path(), "50ms", &["watch", ""])).expect_code(4);
-        assert!(watch.stderr.contains(obstacle), "{watch:?}");
-        open.close().unwrap();
-    }
+    let open = Map::open(dir.path()).unwrap();
+    let refused = as_guest().unwrap_err();
+    assert!(matches!(refused, StartError::NoHost { .. }), "{refused}");
+    assert!(refused.to_string().contains("has it open unshared"), "{refused}");
+    let watch = CommandOutput::run(&mut command(dir.path(), "50ms", &["watch", ""])).expect_code(4);
+    assert!(watch.stderr.contains("has it open unshared"), "{watch:?}");
+    open.close().unwrap();
 
     let _host = Map::open_with(dir.path(), OpenOptions::new().shared()).unwrap();
     as_guest().unwrap();

@@ -212,7 +212,7 @@ fn an_import_that_awaits_its_input_gives_way_to_a_program_and_goes_on() {
 }
 
 #[test]
-fn an_import_that_awaits_its_input_gives_way_to_a_read_only_program() {
+fn an_import_that_awaits_its_input_gives_way_to_a_program_that_writes() {
     let dir = tempfile::tempdir().unwrap();
     Map::open(dir.path()).unwrap().close().unwrap();
     let import = RunningProcess::start(command(dir.path(), TIMEOUT, &["import", "-"]).stdin(Stdio::piped()));
@@ -220,8 +220,12 @@ fn an_import_that_awaits_its_input_gives_way_to_a_read_only_program() {
         (lock_holder(dir.path()) == Some(import.pid())).then_some(())
     });
 
-    let reader = Map::open_with(dir.path(), OpenOptions::new().read_only().lock_timeout(DEADLINE)).unwrap();
-    assert_eq!(reader.len().unwrap(), 0);
+    let options = OpenOptions::new().read_only().lock_timeout(std::time::Duration::from_millis(300));
+    let refused = Map::open_with(dir.path(), options).unwrap_err().to_string();
+    assert!(refused.contains("is in use"), "{refused}");
+
+    let writer = Map::open_with(dir.path(), OpenOptions::new().lock_timeout(DEADLINE)).unwrap();
+    assert_eq!(writer.len().unwrap(), 0);
 }
 
 /// A private map may share its directory with the files of its program.

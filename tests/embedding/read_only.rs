@@ -111,7 +111,7 @@ fn a_read_only_open_creates_no_map() {
 }
 
 #[test]
-fn read_only_opens_share_a_directory_and_exclude_a_writer() {
+fn read_only_opens_keep_no_writer_out_and_give_no_old_value_beside_one() {
     let dir = tempfile::tempdir().unwrap();
     let is_in_use = |options: OpenOptions| {
         let opened = Map::open_with(dir.path(), options.lock_timeout(Duration::ZERO));
@@ -122,13 +122,26 @@ fn read_only_opens_share_a_directory_and_exclude_a_writer() {
     assert!(is_in_use(read_only_options()));
     writer.close().unwrap();
 
-    let readers = [(); 2].map(|()| Map::open_with(dir.path(), read_only_options()).unwrap());
-    for reader in readers {
-        assert!(is_in_use(OpenOptions::new()));
-        assert_eq!(reader.get("color").unwrap().unwrap().value, "green");
-        reader.close().unwrap();
+    for (options, old, new) in
+        [(OpenOptions::new(), "green", "red"), (OpenOptions::new().shared(), "red", "blue")]
+    {
+        let [reader, idle] = [(); 2].map(|()| Map::open_with(dir.path(), read_only_options()).unwrap());
+        fs::write(dir.path().join("the program's own"), new).unwrap();
+        assert_eq!(reader.get("color").unwrap().unwrap().value, old);
+
+        let writer = Map::open_with(dir.path(), options.lock_timeout(Duration::ZERO)).unwrap();
+        writer.put("color", new).unwrap();
+        assert_is_out_of_date(&reader);
+        idle.close().unwrap();
+        writer.close().unwrap();
     }
-    assert!(!is_in_use(OpenOptions::new()));
+}
+
+#[track_caller]
+fn assert_is_out_of_date(reader: &Map) {
+    let error = reader.get("color").unwrap_err();
+    assert!(matches!(error, Error::NodeFailed { .. }), "{error:?}");
+    assert!(raftmap::chain(&error).contains("open it again"), "{error:?}");
 }
 
 #[test]
@@ -150,11 +163,9 @@ fn a_read_only_open_reads_beside_a_host_across_a_takeover_and_after_the_last_hos
     assert_reads(&reader, "red");
     assert_reads(&Map::open_with(dir.path(), read_only_options()).unwrap(), "red");
 
-    // The reader has the directory now, so that it cannot miss a write.
-    let open_to_write = || Map::open_with(dir.path(), OpenOptions::new().lock_timeout(Duration::ZERO));
-    assert!(matches!(open_to_write(), Err(StartError::Storage(OpenError::InUse { .. }))));
-    reader.close().unwrap();
-    open_to_write().unwrap();
+    let next = Map::open_with(dir.path(), OpenOptions::new().lock_timeout(Duration::ZERO)).unwrap();
+    next.put("color", "blue").unwrap();
+    assert_is_out_of_date(&reader);
 }
 
 #[test]

@@ -152,7 +152,6 @@ fn a_read_only_open_between_two_hosts_shows_the_claims_of_running_processes_only
     let _claim = worker.lease(HOUR).unwrap().claim("job", "worker").unwrap().unwrap();
     host.close().unwrap();
 
-    // The second reader cannot see the worker's lock behind that of the first.
     for reader in [(); 2].map(|()| read_only()) {
         assert!(reader.get("job").unwrap().is_some());
         reader.close().unwrap();
@@ -163,15 +162,13 @@ fn a_read_only_open_between_two_hosts_shows_the_claims_of_running_processes_only
 }
 
 #[test]
-fn a_guest_that_waits_for_readers_is_told_so_and_not_to_share_the_map() {
+fn a_read_only_open_between_two_hosts_does_not_delay_the_next() {
     let dir = tempfile::tempdir().unwrap();
     let host = open(dir.path());
-    let guest = Map::open_with(dir.path(), shared().guest().lock_timeout(ONE_SECOND)).unwrap();
+    let guest = Map::open_with(dir.path(), shared().guest()).unwrap();
     host.close().unwrap();
     let _reader = Map::open_with(dir.path(), OpenOptions::new().read_only()).unwrap();
 
-    let message = eventually_blocking("the cause", || {
-        Some(guest.get("key").unwrap_err().to_string()).filter(|message| message.contains("read-only opens"))
-    });
-    assert!(!message.contains("OpenOptions::shared"), "{message}");
+    let _next = open(dir.path());
+    eventually_blocking("the guest has a host", || guest.put("key", "value"));
 }

@@ -60,7 +60,7 @@ impl Obstacle<'_> {
         // A process in the role `Heir` or `StandIn` would have run the map itself, so report who has kept it from doing
         // so.
         match (found.occupant, self.role) {
-            (Occupant::UnsharedWriter | Occupant::Readers, Role::Heir | Role::StandIn) => {
+            (Occupant::UnsharedWriter, Role::Heir | Role::StandIn) => {
                 let in_use = raftmap_storage::in_use(self.dir.fs(), &dir);
                 in_use.unwrap_or(OpenError::InUse { path: dir, pid: None }).into()
             }
@@ -157,9 +157,6 @@ impl Obstacle<'_> {
 
         match found.occupant {
             Occupant::UnsharedWriter => format!("{}, and calls work again after it", found.describe()),
-            Occupant::Readers => {
-                "a takeover waits until the read-only opens of other processes are closed".into()
-            }
             _ if !self.role.may_write_files() => {
                 "calls work again once a process of the files' owner opens it with `OpenOptions::shared`"
                     .into()

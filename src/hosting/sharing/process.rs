@@ -276,7 +276,7 @@ impl SharingProcess {
             JoinError::Silent(why) if self.options.command_timeout.is_some() => {
                 return Err(StartError::NotReady(why.clone()));
             }
-            // A stand-in serves no guest, and gives way only to a read-only open that asks for the directory itself.
+            // A stand-in serves no guest, so a read-only open waits for the directory itself.
             JoinError::HostLeft
                 if self.succession.role() == Role::Visitor && !self.succession.has_joined() =>
             {
@@ -385,7 +385,7 @@ impl SharingProcess {
     /// Opens the files read-only, and serves this process from their current state until the map is closed. A reader
     /// does this after it has lost its host.
     async fn read_alone(&mut self) -> Result<AfterAttempt, StartError> {
-        // Guests await their next host, which a visitor must not keep out. But they may be unable to host, so an open
+        // Guests await their next host, who would end a visitor's reading. But they may be unable to host, so an open
         // that has met no host goes on, as it would have without looking for one.
         let steps_back = || match self.dir.occupant() {
             Occupant::Host => true,

@@ -51,7 +51,7 @@ where
     if let NodeKind::ReadOnly(open) = options.kind {
         dir = dir.read_only_with_memory_overlay();
 
-        // The `raftmap` command reads without a lock, so that it never keeps a program out of its directory.
+        // The `raftmap` command shows one moment, and so may finish after a program has opened the directory.
         if open.is_command {
             dir = dir.unlocked();
         }

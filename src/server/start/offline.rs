@@ -51,8 +51,8 @@ impl RunningNode {
         let path = options.config.dir.clone();
         options.kind.set_keeps_clients(SharedDir::new(&path).may_have_clients());
 
-        // The `raftmap` command reads without a lock, so a program may start and change the files during the open. Any
-        // error then means that the directory is in use.
+        // A reader holds no lock, so a writer may start and change the files during the open. Any error then means that
+        // the directory is in use.
         match Self::open_private(fs.clone(), options).await {
             Err(_) if fs.was_overtaken() => Err(OpenError::InUse { pid: lock_holder(&path), path }.into()),
             opened => opened,

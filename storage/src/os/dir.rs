@@ -82,9 +82,13 @@ enum Locking {
     Host(Weak<HostLock>),
     /// Reuse the locks that [`PinnedDirFs::lock_ahead`] has taken.
     TakenAhead(Weak<OsLock>),
-    /// Take no lock, but fail if a process writes to the directory. The value notes the state of the files, in order to
-    /// detect such a writer.
-    None(Arc<UnlockedReading>),
+    /// Take no lock, but fail if a process writes to the directory.
+    None {
+        /// The state of the files, which shows such a writer.
+        reading: Arc<UnlockedReading>,
+        /// Whether a writer still matters after the log has been read.
+        has_tenure: bool,
+    },
 }
 
 /// A path, translated into the arguments for a system call.
@@ -129,11 +133,12 @@ impl PinnedDirFs {
         Self { quota: Some(Arc::new(quota)), ..self }
     }
 
-    /// Makes the directory read-only. It is never created or changed: writes to it succeed, but stay in memory. Its
-    /// locks are shared with other readers.
+    /// Makes the directory read-only. It is never created or changed: writes to it succeed, but stay in memory. A
+    /// claim takes no lock, and its [`Tenure`] ends once a writer has opened the directory.
     #[must_use]
     pub fn read_only_with_memory_overlay(self) -> Self {
-        Self { overlay: Some(Arc::default()), ..self }
+        let locking = Locking::None { reading: Arc::default(), has_tenure: true };
+        Self { overlay: Some(Arc::default()), locking, ..self }
     }
 
     /// Registers a callback that reports whether the user of this file system is still running.
@@ -145,7 +150,8 @@ impl PinnedDirFs {
         *self.stays.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(stays));
     }
 
-    /// Makes the file system read the directory without holding its locks, so a writer may start at any time.
+    /// Makes the file system read one moment of the directory, without locks and without a [`Tenure`]. A writer may start at
+    /// any time.
     ///
     /// A recovery fails by itself if a writer starts before the whole log is read. After any other kind of reading, and
     /// after any error, the caller must check [`Self::was_overtaken`] before it trusts the result.
@@ -154,14 +160,14 @@ impl PinnedDirFs {
     pub fn unlocked(self) -> Self {
         // Without locks, a writer may unlink files at any time. An overlay must therefore keep those that were opened.
         let overlay = self.overlay.map(|_| Arc::new(WriteOverlay::keeping_opened_files()));
-        Self { locking: Locking::None(Arc::default()), overlay, ..self }
+        Self { locking: Locking::None { reading: Arc::default(), has_tenure: false }, overlay, ..self }
     }
 
     /// Returns whether a writer has opened the directory since this [unlocked](Self::unlocked) reader claimed it.
     #[doc(hidden)]
     pub fn was_overtaken(&self) -> bool {
         match (&self.locking, self.base()) {
-            (Locking::None(reading), Ok(base)) => reading.was_overtaken(base, Path::new(".")),
+            (Locking::None { reading, .. }, Ok(base)) => reading.was_overtaken(base, Path::new(".")),
             _ => false,
         }
     }
@@ -199,17 +205,7 @@ impl PinnedDirFs {
     /// announcement is a shared lock on the file `NODE`, and excludes nobody. Returns `None` if that lock cannot be had.
     #[doc(hidden)]
     pub fn announce_retry(&self) -> Option<FileLock> {
-        /// A probe by [`PinnedDirFs::is_retry_announced`] blocks the lock for a moment.
-        const ATTEMPTS: u32 = 20;
-
-        let lock = FileLock::open_existing(self.base().ok()?, Path::new(NODE_FILE_NAME)).ok()?;
-        for _ in 0..ATTEMPTS {
-            if lock.try_lock(LockMode::Shared).ok()? {
-                return Some(lock);
-            }
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        None
+        FileLock::announce(self.base().ok()?, Path::new(NODE_FILE_NAME))
     }
 
     /// Returns whether a process or a handle keeps the result of [`Self::announce_retry`].
@@ -351,7 +347,7 @@ impl Fs for PinnedDirFs {
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
         // Recovery opens a file for writing only after it has read the whole log. That is the moment for an unlocked
         // reader to check that no writer has interfered.
-        if writable && let Locking::None(reading) = &self.locking {
+        if writable && let Locking::None { reading, .. } = &self.locking {
             reading.confirm_log(self.base()?, Path::new("."))?;
         }
 
@@ -446,8 +442,11 @@ impl Fs for PinnedDirFs {
     }
 
     fn claim(&self, dir: &Path, claim: DirectoryLockMode) -> Result<OsLock, LockError> {
-        let ResolvedPath { base, path, overlay } = self.resolve(dir).map_err(LockError::Io)?;
+        let ResolvedPath { base, path, .. } = self.resolve(dir).map_err(LockError::Io)?;
         let mut request = LockRequest::new(claim, self.lock_timeout);
+        if claim == DirectoryLockMode::Write {
+            request.stays = self.stays_callback();
+        }
 
         let lock = match &self.locking {
             // The host has the locks already, unless it has stopped and released them.
@@ -458,21 +457,15 @@ impl Fs for PinnedDirFs {
             Locking::TakenAhead(lock) => {
                 lock.upgrade().map(OsLock::sharing).ok_or(LockError::Held { pid: None })
             }
-            Locking::None(reading) => {
-                // Wait until no process writes, and note the state of the files.
-                reading.begin(base, path, &request)?;
-                Ok(OsLock::NONE)
+            Locking::None { reading, has_tenure } => {
+                let tenure = reading.begin(base, path, &request)?;
+                Ok(if *has_tenure {
+                    OsLock::of_reader(tenure.until_change_of(reading.clone()))
+                } else {
+                    OsLock::NONE
+                })
             }
-            Locking::Wait => {
-                if claim == DirectoryLockMode::Write {
-                    request.stays = self.stays_callback();
-                }
-                // A read-only open shares the locks with other readers.
-                if overlay.is_some() {
-                    request = request.shared();
-                }
-                lock::lock_directory(base, dir, path, request)
-            }
+            Locking::Wait => lock::lock_directory(base, dir, path, request),
         }?;
 
         if let Some(tenure) = lock.tenure() {
@@ -701,16 +694,6 @@ mod tests {
         // Only a missing parent is excused.
         fs::write(&parent, "").unwrap();
         assert_eq!(pinned.create_dir_all(&dir).unwrap_err().kind(), io::ErrorKind::NotADirectory);
-    }
-
-    #[test]
-    fn readers_share_the_lock_without_a_lock_file_and_exclude_a_writer() {
-        let temp = tempfile::tempdir().unwrap();
-        let pinned = || PinnedDirFs::new(temp.path()).lock_timeout(Duration::ZERO);
-        let _readers = [DirectoryLockMode::Write, DirectoryLockMode::Look]
-            .map(|mode| pinned().read_only_with_memory_overlay().claim(temp.path(), mode).unwrap());
-        assert!(matches!(pinned().claim(temp.path(), DirectoryLockMode::Write), Err(LockError::Held { .. })));
-        assert!(OsFs.list(temp.path()).unwrap().is_empty());
     }
 
     #[test]

@@ -41,6 +41,22 @@ impl FileLock {
         base.open_with(path, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty()).map(Self::new)
     }
 
+    /// Takes a shared lock on a file that others lock exclusively only to [probe](is_blocked) it. Such a lock excludes
+    /// nobody, and shows that its holder exists. Returns `None` if the lock cannot be had.
+    pub(super) fn announce(base: &BaseDir, path: &Path) -> Option<Self> {
+        /// A probe blocks the lock for a moment.
+        const ATTEMPTS: u32 = 20;
+
+        let lock = Self::open_existing(base, path).ok()?;
+        for _ in 0..ATTEMPTS {
+            if lock.try_lock(LockMode::Shared).ok()? {
+                return Some(lock);
+            }
+            std::thread::sleep(std::time::Duration::from_millis(1));
+        }
+        None
+    }
+
     pub(super) fn file(&self) -> &fs::File {
         &self.file
     }

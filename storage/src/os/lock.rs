@@ -26,9 +26,8 @@
 //! | an unshared writer | from open to close | exclusive | | exclusive |
 //! | a [host](super::shared) | from before recovery until its node has stopped | exclusive | exclusive | see below |
 //! | a guest that may write | from its first welcome to its close, also between hosts | | | shared |
-//! | a read-only open | from open to close | shared | | shared |
 //! | a restore, or a check of the files | while it reads | exclusive | | exclusive |
-//! | a guest that only reads, or an [unlocked](super::unlocked) reader | | | | |
+//! | a guest that only reads, or a [read-only open](super::unlocked) | | | | |
 //! | a host that finds no space for `RAFTMAP-HOST` | as a host | exclusive | | shared |
 //!
 //! A host that is alone at its start holds `LOCK` exclusively until it welcomes a guest that may write. Otherwise a
@@ -117,6 +116,11 @@ impl OsLock {
         Self { host: Some(lock), ..Self::NONE }
     }
 
+    /// Returns a value that keeps only the `tenure` of a read-only open.
+    pub(super) fn of_reader(tenure: TenureGuard) -> Self {
+        Self { tenure: Some(tenure), ..Self::NONE }
+    }
+
     /// Returns a value that keeps `lock` held.
     pub(super) fn sharing(lock: Arc<Self>) -> Self {
         Self { taken_ahead: Some(lock), ..Self::NONE }
@@ -142,8 +146,6 @@ pub(super) struct LockRequest {
     /// Whether the wait for a process that holds the locks may take `timeout`. Otherwise only the wait for a writer whom
     /// the locks do not reach may.
     awaits_holder: bool,
-    /// Whether the locks are shared with other readers, or exclusive.
-    mode: LockMode,
     /// The time from which `timeout` counts.
     began: Instant,
     timeout: Duration,
@@ -158,23 +160,14 @@ pub(super) struct LockRequest {
 
 impl LockRequest {
     /// Creates a request for exclusive locks. `claim` is the purpose, to write or only to look, and decides the
-    /// timeout. It is distinct from `LockMode`, which is the kind of `flock`. If `timeout` is given, it replaces a
-    /// writer's default wait.
+    /// timeout. If `timeout` is given, it replaces a writer's default wait.
     pub(super) fn new(claim: DirectoryLockMode, timeout: Option<Duration>) -> Self {
         let (writes, timeout) = match claim {
             DirectoryLockMode::Write => (true, timeout.unwrap_or(LOCK_TIMEOUT).max(LOCK_WAIT_MIN)),
             DirectoryLockMode::Look => (false, INSPECTION_LOCK_TIMEOUT),
         };
 
-        Self {
-            writes,
-            knocks: writes,
-            awaits_holder: true,
-            mode: LockMode::Exclusive,
-            began: Instant::now(),
-            timeout,
-            stays: None,
-        }
+        Self { writes, knocks: writes, awaits_holder: true, began: Instant::now(), timeout, stays: None }
     }
 
     /// Sleeps until the next attempt, and returns `true`. Returns `false` at once if the timeout has passed.
@@ -203,10 +196,19 @@ impl LockRequest {
         if self.awaits_holder { self.timeout } else { LOCK_WAIT_MIN }
     }
 
-    /// Converts the request into that of a read-only open, which shares the locks with other readers and writes
-    /// nothing.
-    pub(super) fn shared(self) -> Self {
-        Self { writes: false, mode: LockMode::Shared, ..self }
+    /// Returns how much longer to wait, which is zero if the caller has cancelled. `local_holder` is the state of any
+    /// holder in this process.
+    pub(super) fn time_left(&self, local_holder: LocalLockState) -> Duration {
+        if self.is_cancelled() {
+            return Duration::ZERO;
+        }
+
+        // A holder in this process that keeps running will not release the locks, so a long wait is pointless.
+        let timeout = match local_holder {
+            LocalLockState::Stays => IN_PROCESS_HOLDER_STOP_GRACE.min(self.holder_timeout()),
+            LocalLockState::MayRelease | LocalLockState::NotHeld => self.holder_timeout(),
+        };
+        timeout.saturating_sub(self.began.elapsed())
     }
 }
 
@@ -257,9 +259,8 @@ pub(super) fn lock_directory(
             Some(tenure)
         }
         Some(_) | None => {
-            // Only a read-only open goes on to answer calls.
-            let reading = TenureGuard::begin_reading(base, dir, &request)?;
-            (request.mode == LockMode::Shared).then_some(reading)
+            drop(TenureGuard::begin_reading(base, dir, &request)?);
+            None
         }
     };
 
@@ -403,11 +404,11 @@ impl LockAcquirer<'_> {
         let mut has_logged = false;
         let mut knock_at = Instant::now();
 
-        while !self.try_lock_all(locks).map_err(LockError::Io)? {
+        while !Self::try_lock_all(locks).map_err(LockError::Io)? {
             // How long a wait is worthwhile depends on whether the holder is in this process.
             let local_holder = holders::local_lock_state(self.metadata);
             let is_held_elsewhere = local_holder == LocalLockState::NotHeld;
-            let left = self.time_left(local_holder);
+            let left = self.request.time_left(local_holder);
             if left.is_zero() {
                 let pid = if is_held_elsewhere { self.other_writer_pid() } else { Some(std::process::id()) };
                 return Err(LockError::Held { pid });
@@ -438,39 +439,15 @@ impl LockAcquirer<'_> {
     ///
     /// Keeping the directory while waiting for `LOCK` would stall a shared map: its guests hold `LOCK`, and one of them
     /// needs the directory to take over as host.
-    fn try_lock_all(&self, locks: &[&FileLock]) -> io::Result<bool> {
-        // Only a read-only open asks for shared locks here. A host that comes by another path would not stop that
-        // reader: the host has locked a different directory, and may hold `LOCK` only shared. So the reader checks
-        // `RAFTMAP-HOST`.
-        if self.request.mode == LockMode::Shared && occupant::is_host_file_locked(self.base, self.dir) {
-            unlock_all(locks);
-            return Ok(false);
-        }
-
+    fn try_lock_all(locks: &[&FileLock]) -> io::Result<bool> {
         for lock in locks {
-            let is_locked = lock.try_lock(self.request.mode)?;
+            let is_locked = lock.try_lock(LockMode::Exclusive)?;
             if !is_locked {
                 unlock_all(locks);
                 return Ok(false);
             }
         }
         Ok(true)
-    }
-
-    /// Returns how much longer to wait, which is zero if the caller has cancelled. `local_holder` is the state of any
-    /// holder in this process.
-    fn time_left(&self, local_holder: LocalLockState) -> Duration {
-        let timeout = self.request.holder_timeout();
-        if self.request.is_cancelled() {
-            return Duration::ZERO;
-        }
-
-        // A holder in this process that keeps running will not release the locks, so a long wait is pointless.
-        let timeout = match local_holder {
-            LocalLockState::Stays => IN_PROCESS_HOLDER_STOP_GRACE.min(timeout),
-            LocalLockState::MayRelease | LocalLockState::NotHeld => timeout,
-        };
-        timeout.saturating_sub(self.request.began.elapsed())
     }
 
     /// Returns the id of the other process that writes to the directory, if it is known.

@@ -26,11 +26,9 @@ pub enum Occupant {
     HostByOtherPath,
     /// A writer that shares the directory with nobody: an unshared map, a member of a cluster, or a restore.
     UnsharedWriter,
-    /// Read-only opens. Guests of a shared map may be waiting for them to close.
-    Readers,
     /// Guests that may write, and currently have no host.
     Guests,
-    /// No process, or only guests that may not write.
+    /// No process, or only processes that may not write.
     Nobody,
 }
 
@@ -56,12 +54,7 @@ impl Occupant {
             return Self::Host;
         }
 
-        if !is_held(lock_file) {
-            return Self::Nobody;
-        }
-
-        // Readers and guests both share `LOCK`, but only readers also lock the directory.
-        if is_held(dir) { Self::Readers } else { Self::Guests }
+        if is_held(lock_file) { Self::Guests } else { Self::Nobody }
     }
 
     /// Returns whether the occupant may change the directory's files.

@@ -22,7 +22,6 @@
 //! |---|---|---|---|
 //! | a host | exclusive | exclusive | exclusive while alone, otherwise shared |
 //! | a guest that may write | | | shared |
-//! | a read-only open | shared | | shared |
 //! | an unshared writer | exclusive | | exclusive |
 //! | an unmarked host (see below) | exclusive | | shared |
 //!
@@ -388,13 +387,6 @@ impl SharedDir {
     pub fn may_have_clients(&self) -> bool {
         match self.occupant() {
             Occupant::Host | Occupant::HostByOtherPath | Occupant::Guests => true,
-            // Readers share `LOCK` as guests do, and so hide any guests. Guests can exist only if the latest writer was
-            // a host.
-            Occupant::Readers => {
-                let Ok(base) = self.0.base() else { return false };
-                occupant::has_latest_writer_taken_host_file(base, Path::new(HERE))
-                    || self.may_have_clients_elsewhere()
-            }
             Occupant::UnsharedWriter | Occupant::Nobody => self.may_have_clients_elsewhere(),
         }
     }
@@ -487,10 +479,6 @@ mod tests {
         assert_eq!(dir.occupant(), Occupant::Guests);
         assert!(!host(&dir).unwrap().is_alone);
         drop(guest);
-        let reader = PinnedDirFs::new(temp.path()).read_only_with_memory_overlay();
-        let reading = reader.claim(temp.path(), DirectoryLockMode::Write).unwrap();
-        assert_eq!(dir.occupant(), Occupant::Readers);
-        drop(reading);
         assert!(host(&dir).unwrap().is_alone);
         let _writer = unshared().unwrap();
         assert!(dir.try_join().unwrap().is_none());

@@ -113,20 +113,6 @@ fn a_host_with_guests_keeps_out_a_reader_that_comes_by_another_path() {
 }
 
 #[test]
-fn a_reader_may_hide_clients_only_if_the_latest_writer_was_a_host() {
-    let (temp, dir) = shared_directory();
-    let may_have_clients_beside_reader = || {
-        let _reader = claim_read_only(temp.path()).unwrap();
-        dir.may_have_clients()
-    };
-    drop(OsFs.claim(temp.path(), DirectoryLockMode::Write).unwrap());
-    assert!(!may_have_clients_beside_reader());
-    drop(host(&dir));
-    assert!(may_have_clients_beside_reader());
-    assert!(!dir.may_have_clients());
-}
-
-#[test]
 fn a_host_replaces_the_socket_of_an_earlier_host_but_no_other_file() {
     let (temp, dir) = shared_directory();
     let _lock = host(&dir).unwrap();

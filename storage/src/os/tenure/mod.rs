@@ -27,8 +27,9 @@
 //!
 //! # Readers
 //!
-//! A read-only open changes no file, so a writer on another mount cannot know of it. Its tenure lasts while the
-//! [last writer](LastWriter) stays the same, which it checks before it answers.
+//! A read-only open changes no file, and keeps no writer out. Its tenure lasts while the [last writer](LastWriter) and the
+//! [state of the files](super::unlocked) stay the same, which it checks before it answers. On a local disk it relies on one
+//! check for a few milliseconds. It announces that by a shared lock on `NODE`, and a new writer then lets that time pass.
 //!
 //! # Leases
 //!
@@ -54,11 +55,14 @@ use raftmap_process::fork::Origin;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::base::BaseDir;
+use super::file_lock::{FileLock, LockMode, is_blocked};
 use super::lock::LockRequest;
+use super::unlocked::UnlockedReading;
 use super::{OsFs, mounts};
 use crate::error::{AdvisedIoError, is_no_space};
 use crate::fs::{Fs, LockError};
 use crate::names::OWNER_RECORD_DIR;
+use crate::node_file::NODE_FILE_NAME;
 use record::{LastWriter, OwnerRecord};
 use token::{BEQUEATHED, LockReach, Predecessor, STALE_AFTER, Token};
 
@@ -66,8 +70,8 @@ use token::{BEQUEATHED, LockReach, Predecessor, STALE_AFTER, Token};
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// The milliseconds after a renewal in which no other process can take the token, even if its clock is twice as fast.
 const CERTAIN_MILLIS: u64 = STALE_AFTER.as_millis() as u64 / 2;
-/// The milliseconds for which a reader with trusted locks relies on a check. A writer whom those locks do not reach waits
-/// twice as long after it has taken the token.
+/// The milliseconds for which a reader with trusted locks relies on a check. A new writer waits twice as long,
+/// unless its locks show that there is no reader.
 const READER_CERTAIN_MILLIS: u64 = 10;
 
 /// A handle by which a writer checks that it is still the only one, and a reader that there is none. Clones share the state.
@@ -89,6 +93,10 @@ struct TenureState {
     /// The [`handover::log_digest`], if the tenure has begun as [`Standing::AwaitsSpace`]. On a full disk, the token's
     /// holder writes without renewing it.
     found_log: OnceLock<blake3::Hash>,
+    /// The files that a reader has found.
+    found_files: OnceLock<Arc<UnlockedReading>>,
+    /// Whether a reader's lock on `NODE` makes a new writer wait.
+    is_awaited: AtomicBool,
     standing: Mutex<Standing>,
     /// Wakes the renewing thread at the end of the tenure.
     ended: Condvar,
@@ -119,6 +127,8 @@ impl Tenure {
             is_settled: AtomicBool::new(matches!(standing, Standing::LocksOnly | Standing::Reads)),
             found_writer: OnceLock::new(),
             found_log: OnceLock::new(),
+            found_files: OnceLock::new(),
+            is_awaited: AtomicBool::new(false),
             standing: Mutex::new(standing),
             ended: Condvar::new(),
             certain_until: AtomicU64::new(if standing == Standing::LocksOnly { u64::MAX } else { 0 }),
@@ -137,9 +147,13 @@ impl Tenure {
             return true;
         }
 
-        // No thread renews the tenure of a reader, and on a local disk its check is a single lookup.
-        let is_reader = self.0.found_writer.get().is_some() && self.0.found_log.get().is_none();
-        is_reader && self.0.locks.is_trusted && self.confirm().is_ok()
+        // No thread renews the tenure of a reader, and on a local disk its check is a few lookups.
+        self.is_reader() && self.0.locks.is_trusted && self.confirm().is_ok()
+    }
+
+    /// Returns whether this is the tenure of a read-only open.
+    fn is_reader(&self) -> bool {
+        self.0.found_writer.get().is_some() && self.0.found_log.get().is_none()
     }
 
     /// Returns whether the directory's locks reach every process whose leases an open would end. If not, such a process
@@ -159,17 +173,21 @@ impl Tenure {
     }
 
     /// Shows processes on other mounts that a writer without a token has the log open, even if it never writes there.
+    /// Returns once every reader would notice the writer.
     ///
     /// # Errors
     /// As [`Self::check`].
     #[doc(hidden)]
     pub fn announce(&self) -> io::Result<()> {
-        if let Some(record) = self.0.record.upgrade()
-            && !self.can_lapse()
-        {
+        let Some(record) = self.0.record.upgrade().filter(|_| !self.is_reader()) else { return Ok(()) };
+        if !self.can_lapse() {
             // A full disk must not prevent a start. The first write to the log has the same effect.
             let _may_lack_space = record.withdraw_stop_marks();
             self.confirm()?;
+        }
+
+        if is_blocked(&record.base, &record.dir.join(NODE_FILE_NAME), LockMode::Exclusive) {
+            std::thread::sleep(Duration::from_millis(2 * READER_CERTAIN_MILLIS));
         }
         Ok(())
     }
@@ -221,15 +239,20 @@ impl Tenure {
 
         if *standing == Standing::Lost {
             self.0.certain_until.store(0, Ordering::Release);
-            let why = format!(
-                "a process in another container or on another mount has taken the directory over, or `{OWNER_RECORD_DIR}` \
-                 was deleted: run one writer at a time, and open the directory again"
-            );
+            let why = if self.is_reader() {
+                "a writer has opened the map, here or on another mount, so this read-only open is out of date: open it again"
+                    .into()
+            } else {
+                format!(
+                    "a process in another container or on another mount has taken the directory over, or \
+                     `{OWNER_RECORD_DIR}` was deleted: run one writer at a time, and open the directory again"
+                )
+            };
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, AdvisedIoError(why)));
         }
         if *standing != current {
             self.0.certain_until.store(began + CERTAIN_MILLIS, Ordering::Release);
-        } else if *standing == Standing::Reads && self.0.locks.is_trusted {
+        } else if *standing == Standing::Reads && self.0.is_awaited.load(Ordering::Acquire) {
             self.0.certain_until.store(began + READER_CERTAIN_MILLIS, Ordering::Release);
         }
         Ok(*standing)
@@ -254,6 +277,15 @@ impl Tenure {
             Standing::AwaitsSpace(token) => self.take_late(record, |names| exchange(names, token)),
             Standing::Holds(token) => exchange(&[token.name()], token),
             Standing::Reads => {
+                if self
+                    .0
+                    .found_files
+                    .get()
+                    .is_some_and(|files| files.was_overtaken(&record.base, &record.dir))
+                {
+                    return Ok(Standing::Lost);
+                }
+
                 // The lookup needs no descriptor, of which the process may have none left.
                 let is_absent = self.0.locks.is_trusted && !record.exists();
                 let tokens = if is_absent { Vec::new() } else { record.tokens()? };
@@ -333,6 +365,8 @@ pub(super) struct TenureGuard {
     /// Whether only processes of this lock domain may take the released token at once.
     has_heirs: bool,
     follows_silent_writer: bool,
+    /// A reader's lock on `NODE`.
+    announcement: Option<FileLock>,
 }
 
 // Released types that hold a guard are unwind-safe, and must stay so. Only the drop uses the thread's handle.
@@ -396,6 +430,17 @@ impl TenureGuard {
         Ok(guard)
     }
 
+    /// Makes a reader's tenure end with any change of the `files` that it has found.
+    pub(super) fn until_change_of(mut self, files: Arc<UnlockedReading>) -> Self {
+        let state = &self.tenure.0;
+        state.found_files.get_or_init(|| files);
+        if state.locks.is_trusted {
+            self.announcement = FileLock::announce(&self.record.base, &self.record.dir.join(NODE_FILE_NAME));
+            state.is_awaited.store(self.announcement.is_some(), Ordering::Release);
+        }
+        self
+    }
+
     fn new(record: OwnerRecord, standing: Standing, locks: LockReach) -> Self {
         let record = Arc::new(record);
         Self {
@@ -405,6 +450,7 @@ impl TenureGuard {
             releases: false,
             has_heirs: false,
             follows_silent_writer: false,
+            announcement: None,
         }
     }
 
