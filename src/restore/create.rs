@@ -148,13 +148,10 @@ impl<F: Fs> Found<F> {
         let configuration =
             Configuration { origin: cluster_id.concat_with_parent_id(source_cluster_id), ..configuration };
 
-        // Step 2. The copy of a private map may grow into a cluster like the original, without `init`.
+        // Step 2: the record of the restore.
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
         let copy = RestoredCopy { cluster_id, source_cluster_id, source_end, is_complete, source_addresses };
-        let mut record = RestoreRecord { copy, was_alone, last_index: index, stage: RestoreStage::AwaitInit };
-        if target.is_private && record.was_private() {
-            record.stage = RestoreStage::Serve;
-        }
+        let record = RestoreRecord { copy, was_alone, last_index: index, stage: RestoreStage::AwaitInit };
         store_records(&files, record, dir)?;
 
         // The first open counts the time since the sources' last entry towards the TTLs.

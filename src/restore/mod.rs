@@ -15,9 +15,9 @@
 //! those of the lost writes. Two restores of one backup differ only by the clock. The later one begins above the earlier one if this
 //! machine's clock is right, and the earlier cluster has averaged fewer than 64,000 writes a second.
 //!
-//! A node that lists no other node needs no `init` if its sources had only one member. Nor does it on loopback, at a port that none
-//! of their members had. Such a node first checks for three seconds that no cluster uses its address. `init` refuses while a member of
-//! the old cluster answers, so a test of a backup cannot take its place.
+//! A node on loopback that lists no other node needs no `init`, unless its sources had several members and one of them had its
+//! port. Such a node first checks for three seconds that no cluster uses its address. `init` refuses while a member of the old
+//! cluster answers, so a test of a backup cannot take its place.
 //!
 //! If several nodes are restored, `init` founds the cluster on the newest copy. The others stop with
 //! [`StopReason::GaveWay`](crate::cluster::StopReason::GaveWay), and `init` waits until they are started again. `raftmap serve` and

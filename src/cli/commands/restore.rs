@@ -60,7 +60,7 @@ interrupted, run it again: no node starts on an unfinished restore. A member's n
 usually 16 MiB for its log.
 
 The restored node has a new cluster id, and serves nothing before `raftmap init`. A node without --join and --peers needs no \
-`init` if its sources had only one member, or if it listens on loopback at a port that none of their members had. It then \
+`init` if it listens on loopback, unless its sources had several members and one of them had that port. It then \
 checks for 3 s that no cluster uses its address. To test a backup, restore it as a private map.
 
 Exit codes: 0 done, 2 --accept-lost-writes is missing or an argument is invalid, 5 the sources or the new directory are \

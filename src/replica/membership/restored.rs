@@ -62,9 +62,9 @@ pub struct RestoreRecord {
 /// What a node does with a restored directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreStage {
-    /// The node needs no `init`, because `init` has run, or because a private map was restored as a private map.
+    /// The node needs no `init`, because `init` has run.
     Serve,
-    /// The node waits for `init`, unless it is alone and takes nobody's place.
+    /// The node waits for `init`, unless it is alone on loopback and takes nobody's place.
     AwaitInit,
     /// `init` has chosen another copy, so the node sets its files aside.
     SetAside {
@@ -74,11 +74,6 @@ pub enum RestoreStage {
 }
 
 impl RestoreRecord {
-    /// Returns whether the sources are those of a private map, which may have grown into a cluster since.
-    pub fn was_private(&self) -> bool {
-        self.was_alone && self.copy.source_addresses.is_empty()
-    }
-
     /// Encodes the file for the data directory whose id is `disk`.
     pub fn encode(&self, disk: DiskId) -> Vec<u8> {
         // A list of addresses is far below the size limit.
@@ -242,6 +237,11 @@ impl Membership {
             return Err(format!(
                 "node {id} was removed from the old cluster: leave it out, and use `Clerk::allow_member` afterwards"
             ));
+        }
+
+        // The sources name no member that `init` could ask, but their cluster may have grown since.
+        if record.was_alone && init.members.len() == 1 && self.now_tick < LISTENING_TICKS {
+            return Err(format!("node {} first checks for 3 s that no cluster uses its address", own.id));
         }
 
         // `init` may not reach that member.

@@ -1,22 +1,19 @@
 //! Decides what a starting node does with a data directory that a restore has written.
 //!
-//! Such a directory is a [restored copy](crate::replica::membership::restored), which waits for `init`. A node needs no `init` if
-//! it has no other nodes to agree with, and cannot be taken for a member of a cluster that still works:
+//! Such a directory is a [restored copy](crate::replica::membership::restored), which waits for `init`. Nothing else tells a
+//! recovery from a trial, and the sources do not know the members that their cluster has gained since. So a node needs no `init`
+//! only if no other machine can reach it:
 //!
-//! | the node                                                       | its copy             |
-//! |----------------------------------------------------------------|----------------------|
-//! | has no network                                                 | serves               |
-//! | lists other nodes                                              | waits for `init`     |
-//! | is alone, and so was the sources' node                         | listens, then serves |
-//! | is alone on loopback, where no address of the sources can lead | listens, then serves |
-//! | is alone anywhere else                                         | waits for `init`     |
+//! | the node                                                             | its copy             |
+//! |----------------------------------------------------------------------|----------------------|
+//! | has no network                                                       | serves               |
+//! | is alone on loopback, and not at the port of one of several members  | listens, then serves |
+//! | is anywhere else, or lists other nodes                               | waits for `init`     |
 //!
-//! The sources do not know the members that their cluster has gained since. That is why the copy first *listens*: a cluster that works
-//! keeps dialling a stopped member's address.
+//! The copy first *listens*, because a cluster that works keeps dialling a stopped member's address.
 //!
-//! A copy that has served is a map of its own, and may grow into a cluster. But it may also have been a test. So as long as it has one
-//! member, it listens at each start, and waits for `init` where an address of one of several old members can lead. A node that `init`
-//! has founded listens only at a new address, unless its sources were a private map.
+//! A copy that has served on loopback may grow into a cluster there, so it may list other nodes. A node that `init` has founded
+//! listens only at a new address.
 
 use raftmap_storage::types::Position;
 
@@ -58,14 +55,12 @@ pub(super) fn decide_start(
     let advertised = Some(options.advertised_address());
     let has_kept_address = newest.members.values().all(|member| member.address == advertised);
     let is_listening = match record.stage {
-        RestoreStage::Serve if has_served && has_kept_address && !record.was_private() => {
-            return RestoredStart::Run;
-        }
+        RestoreStage::Serve if has_served && has_kept_address => return RestoredStart::Run,
         RestoreStage::Serve => true,
-        _ if has_served => !takes_members_place,
+        _ if has_served => is_out_of_reach,
         RestoreStage::SetAside { .. } if found.quarantine.is_none() => return RestoredStart::SetAside,
         RestoreStage::SetAside { .. } => false,
-        RestoreStage::AwaitInit => !options.lists_other_nodes() && (record.was_alone || is_out_of_reach),
+        RestoreStage::AwaitInit => !options.lists_other_nodes() && is_out_of_reach,
     };
 
     // The copy may have writes, so it compares only with copies of itself.
@@ -116,8 +111,7 @@ mod tests {
             is_complete: true,
             source_addresses: members.iter().map(|address| address.parse().unwrap()).collect(),
         };
-        let needs_no_init = flags.contains(&"founded") || flags.contains(&"private");
-        let stage = if needs_no_init { RestoreStage::Serve } else { RestoreStage::AwaitInit };
+        let stage = if flags.contains(&"founded") { RestoreStage::Serve } else { RestoreStage::AwaitInit };
         let was_alone = members.len() == 1 || flags.contains(&"private");
         let record = RestoreRecord { copy, was_alone, last_index: Index(9), stage };
 
@@ -139,11 +133,11 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_node_needs_no_init_only_if_it_is_alone_and_takes_no_members_place() {
+    fn a_restored_node_needs_no_init_only_if_it_is_alone_on_loopback_and_takes_no_members_place() {
         let cluster = ["a:7001", "b:7001", "c:7001"];
         check(&cluster, "10.0.0.1:7001", &["identity"], [AwaitsInit, AwaitsInit, AwaitsInit]);
         check(&cluster, "127.0.0.1:7001", &["identity"], [AwaitsInit, AwaitsInit, AwaitsInit]);
-        check(&cluster, "10.0.0.1:7999", &["identity"], [AwaitsInit, Listens, Listens]);
+        check(&cluster, "10.0.0.1:7999", &["identity"], [AwaitsInit, AwaitsInit, AwaitsInit]);
         check(&cluster, "127.0.0.1:7999", &["identity", "join"], [AwaitsInit, Listens, Listens]);
         check(&cluster, "127.0.0.1:7999", &["identity"], [Listens, Listens, Listens]);
         check(&cluster, "127.0.0.1:7001", &[], [Listens, Listens, Listens]);
@@ -151,12 +145,14 @@ mod tests {
         let on_loopback = ["127.0.0.1:7001", "127.0.0.1:7002"];
         check(&on_loopback, "127.0.0.1:7002", &[], [AwaitsInit, AwaitsInit, AwaitsInit]);
 
-        check(&["a:7001"], "10.0.0.1:7001", &["identity"], [Listens, Listens, Listens]);
-        check(&["a:7001"], "10.0.0.1:7001", &["identity", "join"], [AwaitsInit, Listens, Listens]);
-        check(&[], "10.0.0.1:7001", &["identity", "private"], [Listens, Listens, Listens]);
+        check(&["a:7001"], "10.0.0.1:7001", &["identity"], [AwaitsInit, AwaitsInit, AwaitsInit]);
+        check(&["a:7001"], "127.0.0.1:7001", &["identity"], [Listens, Listens, Listens]);
+        check(&["a:7001"], "127.0.0.1:7001", &["identity", "join"], [AwaitsInit, Listens, Listens]);
+        check(&[], "10.0.0.1:7001", &["identity", "private"], [AwaitsInit, AwaitsInit, AwaitsInit]);
+        check(&[], "10.0.0.1:7001", &["identity", "private", "founded"], [Listens, Listens, Runs]);
 
         // An earlier release has not recorded the members.
-        check(&[], "10.0.0.1:7001", &["identity"], [AwaitsInit, Listens, Listens]);
+        check(&[], "10.0.0.1:7001", &["identity"], [AwaitsInit, AwaitsInit, AwaitsInit]);
         check(&[], "127.0.0.1:7001", &["identity"], [Listens, Listens, Listens]);
     }
 }

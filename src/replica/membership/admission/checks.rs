@@ -94,8 +94,8 @@ impl PeerAdmission {
         // A restored copy passes for an empty node, but must not be given another log.
         if self.log.restored_copy.is_some() && theirs.has_log {
             return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
-                "node {own} was restored and waits for init, but node {peer} belongs to a cluster: to join that cluster, start \
-                 node {own} with a new data directory; to replace it, stop node {peer}",
+                "node {own} was restored and waits for init, but node {peer} belongs to a cluster: if node {own} is a trial, \
+                 stop it; to let it join that cluster, start it with a new data directory",
                 own = ours.node,
                 peer = contact.id
             )));

@@ -83,6 +83,11 @@ impl Membership {
     ) {
         // The restore may be a mere test of the backup, which must not stop a cluster that still works.
         if self.admission.log.has_leader() {
+            let message = format!(
+                "node {} of a restored copy of this cluster answers at a voter's address, and takes the writes of clients \
+                 that reach it: this cluster still works, so stop that node if it is a trial",
+                contact.id
+            );
             self.log_peer_error(contact, message);
         } else {
             self.fence(&message, effects);

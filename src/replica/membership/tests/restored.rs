@@ -120,6 +120,22 @@ fn a_listening_copy_serves_after_three_seconds_unless_a_member_of_another_cluste
 }
 
 #[test]
+fn a_copy_of_a_single_node_is_founded_alone_only_after_a_cluster_has_had_time_to_dial_it() {
+    let mut setup = restored_copy();
+    let record = RestoreRecord { was_alone: true, ..record() };
+    setup.recovered.restored = Some(WaitingCopy { record, is_listening: false });
+    let [mut alone, mut dialled] = [setup.start(), setup.start()];
+    dialled.ask(found(&[(2, 8)])).unwrap_err();
+
+    dialled.accept(&old_member());
+    for copy in [&mut alone, &mut dialled] {
+        copy.tick(300);
+    }
+    alone.ask(found(&[(2, 8)])).unwrap();
+    assert!(dialled.ask(found(&[(2, 8)])).unwrap_err().contains("has met node 1"));
+}
+
+#[test]
 fn a_copy_that_has_listened_in_vain_is_fenced_only_by_a_working_member_of_its_original() {
     let mut stranger =
         NodeSetup::with_snapshot(1, configuration_with_disks(ClusterUuid::from_bytes([1; 16]), THREE_VOTERS))
