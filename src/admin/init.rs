@@ -104,7 +104,7 @@ pub enum InitError {
 ///   A node of this machine that does not, as behind a NAT, must have been found there by another listed node.
 /// - Any two listed nodes listen in a common address family.
 /// - Every listed node is empty, and has heard of no cluster.
-/// - The list includes the lowest id among the nodes that wait at the peer or join addresses of the listed nodes.
+/// - A node answers at each peer or join address of the listed nodes. The list includes the lowest id among those that wait.
 ///
 /// If a listed node was [restored](crate::restore), the cluster begins with its data and its limits. Of several such nodes, the one
 /// with the newest sources is chosen. The last two conditions are then replaced by these:

@@ -2,13 +2,14 @@
 //!
 //! The *listed* nodes are those in the member list that was given to `init`. Each of them reports the address that it
 //! *advertises* to others, and its *join addresses* (`--join`), at which it looks for a cluster. `init` dials those
-//! addresses, and this module judges the answers by two rules:
+//! addresses, and this module judges the answers by three rules:
 //!
 //! 1. Each listed node must be the node that answers at its advertised address. Otherwise the other members would not
 //!    find it there.
 //! 2. Two calls of `init` with different lists must not both bootstrap. A call sends its request to its lowest listed
 //!    id, and a node accepts only one request. It is therefore enough that every list contains the lowest id of all
 //!    nodes that wait at the join addresses.
+//! 3. Some node must answer at each join address. A silent one may hold the cluster that the listed nodes are to join.
 //!
 //! For example, suppose that nodes 1 to 3 name each other as join addresses. The list `[2, 3]` is refused, because a
 //! concurrent call with the list `[1]` would create a second cluster. The list `[1, 2]` is accepted.
@@ -100,7 +101,27 @@ pub fn check_reported_addresses(
         let Some(other) = found.get(address) else { continue };
         waits_for = waits_for.or(check_unlisted_node(init, address, other)?);
     }
-    Ok(waits_for)
+    Ok(waits_for
+        .or_else(|| reported.keys().find_map(|id| check_join_addresses_answer(*id, init, reported, found))))
+}
+
+/// Applies rule 3 to node `id`, and returns a reason to wait.
+pub(super) fn check_join_addresses_answer(
+    id: u64,
+    init: &ClusterInitRequest,
+    reported: &ReportedAddresses,
+    found: &BTreeMap<Address, ClusterInfo>,
+) -> Option<String> {
+    let is_answered = |address: &Address| {
+        member_listed_at(init, address).is_some()
+            || found.contains_key(address)
+            || reported.values().any(|node| node.advertised == *address)
+    };
+    let silent = reported.get(&id)?.join.iter().find(|address| !is_answered(address))?;
+    Some(format!(
+        "nobody answers at {silent}, where node {id} looks for its cluster, and where its data may be: start that node, or \
+         restart node {id} without that address"
+    ))
 }
 
 /// Applies rule 1 to all listed nodes.
@@ -267,7 +288,7 @@ mod tests {
 
     #[test]
     fn init_requires_each_node_to_respond_at_its_advertised_address() {
-        assert_contains(describe_check("10.0.0.3:1", false, None), "bootstraps");
+        assert_contains(describe_check("10.0.0.3:1", false, Some((4, 4, AwaitsInit))), "bootstraps");
         assert_contains(describe_check("other:1", false, Some((3, 3, AwaitsInit))), "bootstraps");
         assert_contains(
             describe_check("10.0.0.2:1", true, None),
@@ -290,6 +311,14 @@ mod tests {
             "waits: node 3 advertises other:1, but nobody answers",
         );
         assert_contains(describe_check("other:1", true, None), "bootstraps");
+    }
+
+    #[test]
+    fn init_waits_while_a_join_address_is_silent() {
+        assert_contains(
+            describe_check("10.0.0.3:1", true, None),
+            "waits: nobody answers at other:1, where node 2",
+        );
     }
 
     #[test]

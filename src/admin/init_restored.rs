@@ -133,18 +133,8 @@ impl RestorePlan {
         }
 
         // The sources' members are expected to be lost. But the founder's own addresses name the new cluster.
-        let is_answered = |address: &Address| {
-            self.lists(address)
-                || found.contains_key(address)
-                || reported.values().any(|node| node.advertised == *address)
-        };
-        let join = reported.get(&self.founder).map_or(&[][..], |founder| &founder.join);
-        let Some(silent) = join.iter().find(|address| !is_answered(address)) else { return Ok(waits_for) };
-        Ok(Some(format!(
-            "nobody answers at {silent}, where node {id} looks for its cluster, and where a newer copy may be: start that \
-             node, or restart node {id} without that address",
-            id = self.founder
-        )))
+        Ok(init_addresses::check_join_addresses_answer(self.founder, &self.init, reported, found)
+            .or(waits_for))
     }
 
     /// Returns whether the list of members has `address`.

@@ -95,13 +95,13 @@ async fn init_refuses_a_duplicate_advertised_address_and_the_nodes_report_that_t
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn init_refuses_a_member_list_that_omits_another_waiting_node() {
-    // On a machine that stalls, node 1 may answer too late to be missed.
-    let refusal = async || {
-        let (dir, members) = (tempfile::tempdir().unwrap(), free_member_list(2));
-        let _nodes = [start(dir.path(), 1, &members).await, start(dir.path(), 2, &members).await];
-        init(&members[1..], DEADLINE).await.err().map(|error| error.to_string())
-    };
-    let refusal = eventually("a refusal", refusal).await;
+    let (dir, members) = (tempfile::tempdir().unwrap(), free_member_list(2));
+    let _two = start(dir.path(), 2, &members).await;
+    let beside_silence = init(&members[1..], Duration::from_secs(3)).await;
+    assert!(matches!(beside_silence, Err(InitError::NotReady(_))), "{beside_silence:?}");
+
+    let _one = start(dir.path(), 1, &members).await;
+    let refusal = init(&members[1..], DEADLINE).await.unwrap_err().to_string();
     assert!(refusal.contains("waits for init too"), "{refusal}");
 }
 
