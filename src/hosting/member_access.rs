@@ -129,6 +129,20 @@ impl MemberAccess {
         self.request_over_network(&self.addresses[0], RequestBody::Status).await.is_ok()
     }
 
+    /// Returns whether another member at one of the `servers` serves this process, and so accepts its certificate.
+    pub(crate) async fn reaches_other_member(&self, servers: &[Address]) -> bool {
+        for address in servers {
+            if let Ok(mut connection) =
+                AdminConnection::connect_by_name(address, &self.connector, ATTEMPT_TIMEOUT).await
+                && connection.node() != Some(self.id)
+                && connection.request_within(ATTEMPT_TIMEOUT, RequestBody::Status).await.is_ok()
+            {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Makes one attempt, on the idle connection or else on a new one to `address`.
     async fn request_over_network(&self, address: &Address, body: RequestBody) -> Result<ResponseBody> {
         let idle = lock(&self.idle_connection).take();

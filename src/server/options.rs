@@ -177,7 +177,7 @@ impl NodeOptions {
     ///
     /// - A process holds the directory's lock only while it starts or runs the member. A process that cannot start the member, for
     ///   example because its secret was deleted, therefore does not block the other processes.
-    /// - A process that can start the member keeps it, even if the other members refuse its certificate.
+    /// - A process whose certificate the other members refuse leaves the member to one that they accept.
     /// - A suspended process keeps the lock, so its machine counts as down until the process resumes or ends.
     /// - A process whose user may not use the directory is a client, and never takes over.
     /// - A process that starts during the pauses between restarts joins in those attempts.

@@ -72,7 +72,7 @@ pub enum OpenError {
     /// The directory belongs to another member, or to another cluster.
     #[error(
         "{} belongs to node {found_node} of cluster {found_cluster}, not to node {wanted_node} of cluster \
-         {wanted_cluster}; use this node's own data directory", path.display()
+         {wanted_cluster}; use this node's own data directory, or stop a process that runs in this one with a wrong id", path.display()
     )]
     WrongIdentity {
         /// The file that records the identity.

@@ -15,6 +15,9 @@
 //!
 //! After a stop that no restart mends the lock is released, so each other process tries the member once.
 //! If one succeeds, all go on. If none does, each ends with the reason that it has met itself.
+//!
+//! The other members may refuse the certificate of the process that runs the node. While the member has no leader, a waiting
+//! process that they accept therefore announces itself, and a running process that they do not accept gives the lock up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +25,7 @@ use std::time::Duration;
 use raftmap_process::runtime::spawn_blocking;
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::{Fs, LockError};
-use raftmap_storage::os::{OsLock, PinnedDirFs, lock_holder};
+use raftmap_storage::os::{FileLock, OsLock, PinnedDirFs, lock_holder};
 use raftmap_storage::types::{ClusterId, NodeId};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep};
@@ -88,6 +91,16 @@ pub(super) struct Keeper {
 
 /// Reports the result of the start to the application. `None` once the result has been sent.
 type StartReport = Option<oneshot::Sender<Result<(), StartError>>>;
+
+/// How a run of the node has ended.
+enum RunEnd {
+    /// The application has closed the member.
+    Closed,
+    /// The node has stopped by itself.
+    Stopped(StopReason),
+    /// The node was stopped in favour of a process that the other members accept.
+    GaveWay,
+}
 
 impl Keeper {
     pub(super) fn new(
@@ -171,14 +184,25 @@ impl Keeper {
     /// `None` if the application has closed the member.
     async fn keep_member(&self, report: &mut StartReport) -> Result<Option<StopReason>, StartError> {
         let mut pauses = RestartPauses::new();
-        let mut _announcement = None;
+        let mut announcement = None;
 
         loop {
-            let Some((lock, dir)) = self.wait_for_lock(report).await? else { return Ok(None) };
+            let Some((lock, dir)) = self.wait_for_lock(report, announcement.take()).await? else {
+                return Ok(None);
+            };
             let (pause, why) = match self.start_node(&dir).await {
                 Ok(node) => {
                     let began = Instant::now();
-                    let Some(reason) = self.run_node(node, report).await else { return Ok(None) };
+                    let reason = match self.run_node(node, report).await {
+                        RunEnd::Closed => return Ok(None),
+                        RunEnd::Stopped(reason) => reason,
+                        RunEnd::GaveWay => {
+                            drop((dir, lock));
+                            self.access.set_own_part(OwnPart::Client);
+                            sleep(LOCK_POLL_INTERVAL).await;
+                            continue;
+                        }
+                    };
                     match pauses.after_stop(&reason, began.elapsed()) {
                         Some(pause) if self.ending.borrow().is_none() => (pause, chain(&reason)),
                         Some(_) | None => return Ok(Some(reason)),
@@ -193,7 +217,7 @@ impl Keeper {
             };
 
             // The cause may lie in this process alone, such as its lack of descriptors, so any other may try meanwhile.
-            _announcement = self.on_directory(|dir, _| Ok(dir.announce_retry())).await?;
+            announcement = self.on_directory(|dir, _| Ok(dir.announce_retry())).await?;
             drop(dir);
             drop(lock);
 
@@ -226,9 +250,11 @@ impl Keeper {
     }
 
     /// Returns the directory's lock with a file system that uses it, or `None` if the member is closed first.
+    /// `announcement` is this process's, if it has failed to run the member.
     async fn wait_for_lock(
         &self,
         report: &mut StartReport,
+        announcement: Option<FileLock>,
     ) -> Result<Option<(Arc<OsLock>, PinnedDirFs)>, StartError> {
         let mut may_take_over = true;
         if report.is_some() {
@@ -264,9 +290,54 @@ impl Keeper {
         };
         tokio::select! {
             locked = take_over, if may_take_over => locked,
+            never = self.offer_takeover(announcement), if may_take_over => match never {},
             _ = wait_for_ending(&self.ending) => Ok(None),
             never = self.poll_views() => match never {},
         }
+    }
+
+    /// Announces this process whenever the member has no leader although the other members accept this process.
+    async fn offer_takeover(&self, mut announcement: Option<FileLock>) -> std::convert::Infallible {
+        let mut views = self.published.views.subscribe();
+        loop {
+            if views.borrow_and_update().leader.is_some() {
+                announcement = None;
+                let _sender_lives = views.changed().await;
+                continue;
+            }
+
+            sleep(VIEW_POLL_INTERVAL).await;
+            if announcement.is_none() && self.is_leaderless() && self.reaches_other_member().await {
+                announcement = self.on_directory(|dir, _| Ok(dir.announce_retry())).await.ok().flatten();
+            }
+        }
+    }
+
+    /// Returns once the node of this process has no leader, no other member accepts this process, and another process
+    /// has announced itself.
+    async fn wait_for_better_process(&self) {
+        let mut views = self.published.views.subscribe();
+        loop {
+            let _sender_lives = views.wait_for(|view| view.leader.is_none()).await.is_ok();
+            sleep(VIEW_POLL_INTERVAL).await;
+
+            let is_announced =
+                self.on_directory(|dir, _| Ok(dir.is_retry_announced())).await.unwrap_or(false);
+            if is_announced && !self.reaches_other_member().await && self.is_leaderless() {
+                return tracing::warn!(
+                    node = self.options.config.id,
+                    "no other member accepts this process, so it leaves the member to another: check its certificate"
+                );
+            }
+        }
+    }
+
+    fn is_leaderless(&self) -> bool {
+        self.published.views.borrow().leader.is_none()
+    }
+
+    async fn reaches_other_member(&self) -> bool {
+        self.access.reaches_other_member(&self.options.servers_for_own_machine()).await
     }
 
     /// Creates the directory and takes its lock. Returns `None` if another process runs the same member on it.
@@ -306,9 +377,8 @@ impl Keeper {
         RunningNode::start_on(dir.clone(), self.options.clone()).await
     }
 
-    /// Sends this process's calls to `node`, until the application closes the member or the node stops by itself. Returns
-    /// the node's reason in the second case.
-    async fn run_node(&self, node: RunningNode, report: &mut StartReport) -> Option<StopReason> {
+    /// Sends this process's calls to `node`, for as long as it runs.
+    async fn run_node(&self, node: RunningNode, report: &mut StartReport) -> RunEnd {
         let node = Arc::new(node);
         self.clerk.use_node(&node.clerk, node.runtime.handle(), |events| {
             node.link.gateway.open_in_process_connection(events)
@@ -327,7 +397,12 @@ impl Keeper {
             }
             node.stop_reason().await
         };
+        let mut end = RunEnd::Closed;
         let ending = tokio::select! {
+            () = self.wait_for_better_process() => {
+                end = RunEnd::GaveWay;
+                Ending::Close
+            }
             _ = follow_views => Ending::Close,
             _ = node.stop_reason() => Ending::Close,
             ending = wait_for_ending(&self.ending) => ending,
@@ -342,7 +417,7 @@ impl Keeper {
 
         // The node may have stopped before the client was attached, and then has not told the client.
         self.clerk.leave_stopped_node();
-        reason
+        reason.map_or(end, RunEnd::Stopped)
     }
 }
 
