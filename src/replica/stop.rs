@@ -18,7 +18,8 @@ pub enum StopReason {
     /// A write, sync or read in the data directory failed. Check the disk.
     #[error("storage failed: {0}")]
     Storage(String),
-    /// The data directory is a stale copy, or has lost acknowledged writes. Restart the node: it is rebuilt from the other members.
+    /// The data directory is a stale copy, has lost acknowledged writes, or was replaced by one that is gone. Restart the node:
+    /// it is rebuilt from the other members.
     #[error("{0}")]
     StaleDirectory(String),
     /// The member was removed or replaced. To use it again, give it a new data directory; a removed id must first be

@@ -474,7 +474,7 @@ fn admin_responses_have_their_golden_bytes() {
         (AdminError::NoMajority { heard: vec![NodeId(1), NodeId(2)] }, "02020102".into()),
         (AdminError::LastVoter, "03".into()),
         (AdminError::Taken { address, heard_ms: 7 }, "04016107".into()),
-        (AdminError::Retired { disk }, format!("05{}", "d3".repeat(16))),
+        (AdminError::Retired { disk, is_vacant: true }, format!("05{}01", "d3".repeat(16))),
         (AdminError::Closed { id: NodeId(3) }, "0603".into()),
         (AdminError::Foreign, "07".into()),
         (AdminError::Refused("w".into()), "080177".into()),

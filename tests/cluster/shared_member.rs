@@ -139,6 +139,49 @@ fn a_member_on_a_stale_directory_is_restarted_and_rebuilt_without_its_program() 
 }
 
 #[test]
+fn a_member_takes_its_place_back_from_a_job_that_ran_without_its_volume() {
+    let deployment = Deployment::with_secret(3);
+    let start = |id, dir| {
+        let options = NodeOptions::for_member(dir, id, deployment.members.clone(), deployment.secret());
+        let options = options.unwrap().wait_unit(std::time::Duration::from_millis(50));
+        Map::start(options.shared()).unwrap().with_deadline(DEADLINE)
+    };
+    let [first, _second, third] = [1, 2, 3].map(|id| start(id, deployment.data(id)));
+    first.init_cluster(DEADLINE).unwrap();
+    third.wait_ready(DEADLINE).unwrap();
+    third.close().unwrap();
+
+    let job = start(3, deployment.dir.path().join("no volume"));
+    job.wait_ready(DEADLINE).unwrap();
+    job.put("color", "green").unwrap();
+    job.close().unwrap();
+
+    let third = start(3, deployment.data(3));
+    third.wait_ready(DEADLINE).unwrap();
+    assert_eq!(third.get_stale("color").unwrap().unwrap().value, "green");
+    assert_eq!(first.members().unwrap().voters(), 3);
+}
+
+#[test]
+fn a_handle_whose_certificate_is_refused_leaves_the_member_to_one_that_is_accepted() {
+    let deployment = Deployment::with_secret(2);
+    let [first, second] = [1, 2].map(|id| start_shared(&deployment, id));
+    first.init_cluster(DEADLINE).unwrap();
+    second.close().unwrap();
+
+    // This secret has the cluster's name, but another key.
+    let other_secret = deployment.dir.path().join("other secret");
+    raftmap::cluster::authority_for(deployment.data(2)).unwrap().save(&other_secret).unwrap();
+    let options = NodeOptions::for_member(deployment.data(2), 2, deployment.members.clone(), &other_secret);
+    let refused = Map::start(options.unwrap().shared()).unwrap();
+    assert!(runs_member(&refused));
+
+    let accepted = start_shared(&deployment, 2);
+    assert_eq!(accepted.add("hits", 1).unwrap(), 1);
+    assert!(runs_member(&accepted) && !runs_member(&refused));
+}
+
+#[test]
 fn after_a_final_stop_every_call_of_every_handle_gives_the_reason() {
     let deployment = Deployment::with_secret(1);
     let [runner, client] = [(); 2].map(|()| start_shared(&deployment, 1));

@@ -34,7 +34,9 @@
 use raftmap_storage::types::NodeId;
 
 use super::configuration::{Address, BAN_LIST_MAX, Configuration, MEMBERS_MAX, Member, Role};
-use super::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
+use super::request::{
+    AdminError, AdminRequest, JoinRequest, JoinerWantedRole, RUNNING_MEMBER_SILENCE_MS_MAX,
+};
 use crate::raft::ChangeError;
 use crate::raft::core::RaftCore;
 use crate::raft::role::leader::{Leader, QuorumProbe};
@@ -197,7 +199,20 @@ impl Leader {
                 self.check_id_is_free(core, incarnation.id)?;
                 Ok(changed_configuration(configuration, |next| next.remove(incarnation.id)))
             }
-            // Either the id is unused, or the joiner has a log and so is an earlier incarnation, which is refused.
+            // An earlier incarnation is refused, but learns whether its successor is gone.
+            _ if joiner.origin == Some(configuration.origin)
+                && !configuration.closed.contains(&incarnation.id) =>
+            {
+                let is_vacant = match self.check_id_is_free(core, incarnation.id) {
+                    Ok(()) => true,
+                    Err(AdminError::Taken { heard_ms, .. }) if heard_ms <= RUNNING_MEMBER_SILENCE_MS_MAX => {
+                        false
+                    }
+                    Err(undecided) => return Err(undecided),
+                };
+                Err(AdminError::Retired { disk: incarnation.disk, is_vacant })
+            }
+            // Either the id is unused, or the joiner has a log, which is refused.
             Some(_) | None => with_new_member(configuration, joiner).map(Some),
         }
     }
@@ -363,7 +378,7 @@ fn with_new_member(configuration: &Configuration, joiner: &JoinRequest) -> Resul
 
     // Only members ever receive this cluster's log, so a joiner with a log is a former member.
     if joiner.origin.is_some() {
-        return Err(AdminError::Retired { disk: incarnation.disk });
+        return Err(AdminError::Retired { disk: incarnation.disk, is_vacant: false });
     }
 
     if configuration.members.len() + configuration.outgoing.len() >= MEMBERS_MAX {

@@ -17,6 +17,10 @@ pub(super) const WAITING_FOR_TRANSFER_TEXT: &str = "the leadership transfer";
 /// The start of the text of [`AdminError::UnderWay`] while an entry is not committed. Clients recognize this text too.
 pub(super) const WAITING_FOR_COMMIT_TEXT: &str = "a quorum to commit entry";
 
+/// The milliseconds of silence after which a member is probably gone. A running member is heard from several times a
+/// second.
+pub const RUNNING_MEMBER_SILENCE_MS_MAX: u64 = 1_000;
+
 /// A desired state of the cluster's membership or settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdminRequest {
@@ -111,6 +115,8 @@ pub enum AdminError {
     Retired {
         /// The id of the replaced data directory.
         disk: DiskId,
+        /// Whether an empty data directory would get the node's place: its successor is silent, or has left.
+        is_vacant: bool,
     },
     /// An operator removed the node, and must allow it before it can rejoin.
     #[error("node {id} was removed by an operator: to let it rejoin, use `Clerk::allow_member` for {id}")]

@@ -48,8 +48,8 @@ fn a_joiner_with_a_log_is_refused_as_foreign_or_retired_by_its_origin() {
     let before = configuration(&mut cluster);
     assert_eq!(request_twice(&mut cluster, &with_log(4, [9; 32])), Err(AdminError::Foreign));
     // A static configuration has no origin yet.
-    for origin in [before.origin, [0; 32]] {
-        let retired = AdminError::Retired { disk: incarnation(4).disk };
+    for (origin, is_vacant) in [(before.origin, true), ([0; 32], false)] {
+        let retired = AdminError::Retired { disk: incarnation(4).disk, is_vacant };
         assert_eq!(request_twice(&mut cluster, &with_log(4, origin)), Err(retired));
     }
     assert_eq!(configuration(&mut cluster), before);

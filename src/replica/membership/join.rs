@@ -21,7 +21,8 @@
 //!
 //! The first member list tells the node whether it replaces an earlier incarnation of itself.
 //!
-//! A temporary refusal is logged. A permanent refusal stops the node.
+//! A temporary refusal is logged. A permanent refusal stops the node. If the data directory that has replaced this
+//! one is gone in turn, the next start sets this one aside, and joins as an empty node.
 //!
 //! # Terms
 //!
@@ -42,8 +43,9 @@ use raftmap_storage::types::NodeId;
 use super::peers::HandshakeRefusalCause;
 use super::{Membership, QuarantinedFiles};
 use crate::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
+use crate::raft::membership::request::RUNNING_MEMBER_SILENCE_MS_MAX;
 use crate::raft::{Raft, RoleKind};
-use crate::replica::effects::{MeasurementEffects, MembershipEffects};
+use crate::replica::effects::{MeasurementEffects, MembershipEffects, ReplicaEffects};
 use crate::replica::stop::StopReason;
 use crate::wire::cluster::BootstrapState;
 use crate::wire::hello::DiskIdPrefix;
@@ -78,10 +80,6 @@ const JOIN_PROGRESS_LOG_INTERVAL_TICKS: u64 = 1_000;
 
 /// The ticks without a message on a topic after which the same message is a new event, and is logged again (1 min).
 const JOIN_LOG_MEMORY_TICKS: u64 = 6_000;
-
-/// The milliseconds of silence after which a member is probably gone. A running member is heard from several times a
-/// second.
-const RUNNING_MEMBER_SILENCE_MS_MAX: u64 = 1_000;
 
 /// The bytes in a mebibyte.
 const MIB: u64 = 1 << 20;
@@ -432,9 +430,16 @@ impl Membership {
         &mut self,
         response: LeaderResponse,
         raft: &Raft,
-        effects: &mut impl MembershipEffects,
+        effects: &mut (impl MembershipEffects + ReplicaEffects),
     ) {
         match response {
+            LeaderResponse::Refused(AdminError::Retired { is_vacant: true, .. }) => {
+                let why = "replaced by another data directory, which no longer answers";
+                effects.record_stale_directory(why);
+                self.fault = Some(StopReason::StaleDirectory(format!(
+                    "the data directory was {why}; start the node again, and it is rebuilt from the other members"
+                )));
+            }
             LeaderResponse::Members(members) => self.on_member_list(&members, raft, effects),
             LeaderResponse::Refused(error) => self.on_join_refused(&error, raft),
         }
@@ -513,7 +518,7 @@ impl Membership {
                  in place of {dir}"
                 )
             }
-            AdminError::Retired { disk } => format!(
+            AdminError::Retired { disk, .. } => format!(
                 "disk {} of node {id} was replaced, and its data is obsolete; to use this machine again, start it with a new \
                  directory in place of {dir}, and with `NodeOptions::join`",
                 DiskIdPrefix::of(*disk)
@@ -584,31 +589,28 @@ impl Membership {
     }
 
     /// Deletes the files that were set aside (*quarantined*) before the leader rebuilt this node, provided that the
-    /// node has the log of the same cluster again, with the same history.
+    /// node has the log of the same cluster again, with the same history. The node must know its cluster id.
     fn maybe_delete_quarantine(&self, raft: &Raft, effects: &mut impl MembershipEffects) {
-        match self.quarantine {
-            Some(QuarantinedFiles { cluster_id, committed: Some((index, leadership)), .. })
-                if cluster_id == self.cluster_id() && !raft.has_committed(index, leadership) =>
-            {
-                tracing::error!(
-                    dir = %self.dir,
-                    "the files in `damaged` stay: their committed entry {index} is not known to be in this cluster's log; after a \
-                     rollback they may hold the last copy of acknowledged writes, so export them before you delete them"
-                );
-                effects.keep_quarantine();
-            }
-            Some(quarantine) if quarantine.cluster_id == self.cluster_id() => effects.delete_quarantine(),
-            Some(QuarantinedFiles { duplicate_of: Some(id), .. }) if self.cluster_id() == Some(id) => {
-                effects.delete_quarantine()
-            }
-            Some(_) => {
-                tracing::warn!(
-                    dir = %self.dir,
-                    "the files in `damaged` stay: they are not known to be of this cluster; delete them once you \
-                     have checked the data, because they keep this node from being rebuilt after damage"
-                )
-            }
-            None => {}
+        let Some(QuarantinedFiles { cluster_id, duplicate_of, committed }) = self.quarantine else { return };
+        let is_of_this_cluster = cluster_id == self.cluster_id();
+        let has_their_writes =
+            committed.is_some_and(|(index, leadership)| raft.has_committed(index, leadership));
+
+        if (is_of_this_cluster && has_their_writes) || duplicate_of == self.cluster_id() {
+            effects.delete_quarantine();
+        } else if is_of_this_cluster {
+            tracing::error!(
+                dir = %self.dir,
+                "the files in `damaged` stay: their last committed entry is not known to be in this cluster's log; after a \
+                 rollback they may hold the last copy of acknowledged writes, so export them before you delete them"
+            );
+            effects.keep_quarantine();
+        } else {
+            tracing::warn!(
+                dir = %self.dir,
+                "the files in `damaged` stay: they are not known to be of this cluster; delete them once you \
+                 have checked the data, because they keep this node from being rebuilt after damage"
+            );
         }
     }
 }

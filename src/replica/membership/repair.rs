@@ -2,7 +2,7 @@
 //!
 //! A repair *quarantines* the directory's files: it moves them to the folder `damaged`. The node then joins with an
 //! empty log, and takes over the vote of the member with its node id. That is safe only if the directory really belongs
-//! to that member. Before a repair, the startup code therefore fetches the leader's member list and calls
+//! to that member, or did until another took its place and fell silent. Before a repair, the startup code therefore fetches the leader's member list and calls
 //! [`check_may_quarantine`].
 
 use raftmap_storage::types::{DiskId, Index};
@@ -10,6 +10,7 @@ use raftmap_storage::types::{DiskId, Index};
 use super::admission::dialling::can_be_dialled;
 use crate::raft::Leadership;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
+use crate::raft::membership::request::RUNNING_MEMBER_SILENCE_MS_MAX;
 
 /// The files of a corrupt or stale log that were *quarantined*: moved to the folder `damaged`.
 #[derive(Clone, Copy, Debug)]
@@ -29,17 +30,26 @@ pub struct MemberRecord<'a> {
     pub disk: Option<DiskId>,
     /// The member's address, if it is known.
     pub address: Option<&'a Address>,
-    /// On the node's side, the cluster id of the files already in `damaged/`. On the leader's side, the leader's cluster id.
+    /// The cluster id, if it is known.
     pub cluster_id: Option<ClusterUuid>,
+    /// The milliseconds since the leader has heard from the member, if it has.
+    pub heard_ms: Option<u64>,
 }
 
 /// Checks that a repair is safe, by comparing what the node has `found` locally with what the leader has `listed` for
-/// that member.
+/// that member. `quarantined` is the cluster id of the files that are in `damaged/` already.
 ///
 /// # Errors
 /// Returns the reason why the files must stay as they are.
-pub fn check_may_quarantine(found: MemberRecord<'_>, listed: MemberRecord<'_>) -> Result<(), String> {
-    if found.disk.is_some() && found.disk != listed.disk {
+pub fn check_may_quarantine(
+    found: MemberRecord<'_>,
+    listed: MemberRecord<'_>,
+    quarantined: Option<ClusterUuid>,
+) -> Result<(), String> {
+    let is_other_disk = found.disk.is_some() && found.disk != listed.disk;
+    let is_same_cluster = found.cluster_id.is_some() && found.cluster_id == listed.cluster_id;
+    let is_listed_running = listed.heard_ms.is_some_and(|ms| ms <= RUNNING_MEMBER_SILENCE_MS_MAX);
+    if is_other_disk && (!is_same_cluster || is_listed_running) {
         return Err(
             "this directory is another cluster's, or was replaced; nothing was touched: keep it, and start this node with its own, \
              or with a new one"
@@ -50,6 +60,7 @@ pub fn check_may_quarantine(found: MemberRecord<'_>, listed: MemberRecord<'_>) -
     // A directory at another address may be a copy. Its repair would take the vote from the original, which may only be
     // down.
     if let (Some(here), Some(there)) = (found.address, listed.address)
+        && !is_other_disk
         && can_be_dialled(here)
         && here != there
     {
@@ -60,7 +71,7 @@ pub fn check_may_quarantine(found: MemberRecord<'_>, listed: MemberRecord<'_>) -
     }
 
     // A repair replaces the files in `damaged`, which may be the last copy of another cluster's data.
-    if let (Some(earlier), Some(current)) = (found.cluster_id, listed.cluster_id)
+    if let (Some(earlier), Some(current)) = (quarantined, listed.cluster_id)
         && earlier != current
     {
         return Err(format!(
@@ -69,4 +80,22 @@ pub fn check_may_quarantine(found: MemberRecord<'_>, listed: MemberRecord<'_>) -
     }
 
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replaced_directory_is_given_up_only_in_its_own_cluster_and_if_its_successor_is_silent() {
+        let record = |disk: Option<u8>, cluster, heard_ms| MemberRecord {
+            disk: disk.map(|byte| DiskId([byte; 16])),
+            address: None,
+            cluster_id: Some(ClusterUuid::from_bytes([cluster; 16])),
+            heard_ms,
+        };
+        let may = |listed| check_may_quarantine(record(Some(1), 7, None), listed, None).is_ok();
+        assert!(may(record(Some(2), 7, Some(10_000))) && may(record(None, 7, None)));
+        assert!(!may(record(Some(2), 7, Some(50))) && !may(record(Some(2), 8, Some(10_000))));
+    }
 }

@@ -353,10 +353,6 @@ impl<F: Fs> NodeOpener<'_, F> {
         migrate::migrate(fs, dir, &mut wal, &log, options.is_read_only())?;
         self.prepare_for_writing(&mut wal, &log)?;
         let configurations = decode_configurations(&configuration_entries)?;
-        // A log is `fresh` if this open has created it.
-        if log.fresh {
-            log_new_directory(options);
-        }
 
         // Read the state files. The log's `guard` keeps the directory locked for as long as they can be written. `hold`
         // keeps the essential files in memory, in case another program deletes them.
@@ -366,6 +362,10 @@ impl<F: Fs> NodeOpener<'_, F> {
         let membership =
             read_membership_files(fs, dir, &files, &log, boot).map_err(|error| self.io_error(error))?;
 
+        // A log is `fresh` if this open has created it. A quarantine explains that by itself.
+        if log.fresh && membership.quarantine.is_none() {
+            log_new_directory(options);
+        }
         Ok(RecoveredDirectory { membership, files, configurations, log, wal })
     }
 

@@ -9,7 +9,8 @@
 //! - They have answered a request for their list of members, so a quorum without this node has just confirmed a leader.
 //! - Their membership can change, so it is not static.
 //! - Their configuration lists this very data directory, identified by its
-//!   [disk id](crate::replica::membership::peers), at this node's address.
+//!   [disk id](crate::replica::membership::peers), at this node's address. Or it has replaced the directory by one that is
+//!   silent.
 //!
 //! A rebuild replaces an earlier quarantine, so it is refused while that holds writes which the cluster lacks.
 
@@ -107,15 +108,18 @@ pub(crate) async fn members_to_rebuild_from<F: Fs>(
     let address = options.advertised_address();
     let disk = disk_of(fs, &options.config.dir);
     let earlier_quarantine = read_quarantine(fs, &options.config.dir).ok().flatten();
-    let found = MemberRecord {
-        disk,
-        address: Some(&address),
-        cluster_id: earlier_quarantine.and_then(|files| files.cluster_id),
-    };
+    let own_cluster_id = read_cluster_id(fs, &options.config.dir);
+    let found = MemberRecord { disk, address: Some(&address), cluster_id: own_cluster_id, heard_ms: None };
     let listed_address = as_advertised(member.and_then(|member| member.address.as_ref()), &address).await;
-    let listed =
-        MemberRecord { disk: member.and_then(|member| member.disk), address: listed_address, cluster_id };
-    if let Err(why) = check_may_quarantine(found, listed) {
+    let listed = MemberRecord {
+        disk: member.and_then(|member| member.disk),
+        address: listed_address,
+        cluster_id,
+        heard_ms: member.and_then(|member| member.heard_ms),
+    };
+    if let Err(why) =
+        check_may_quarantine(found, listed, earlier_quarantine.and_then(|files| files.cluster_id))
+    {
         tracing::warn!(node, %dir, %damage, "{why}");
         return Err(OpenError::Damaged(damage.not_rebuilt(&why)).into());
     }

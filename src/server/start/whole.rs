@@ -11,6 +11,7 @@
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
+use raftmap_storage::names::CLUSTER;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
 use raftmap_storage::table::{BlockCache, TableDir, tables_covering_index};
 use raftmap_storage::types::{Position, SnapshotId};
@@ -24,7 +25,7 @@ use crate::raft::Incarnation;
 use crate::raft::entry::CONFIGURATION;
 use crate::raft::membership::configuration::Configuration;
 use crate::server::io::snapshot::tables::snapshot_needs_tables;
-use crate::server::io::state_files::read_restore_record;
+use crate::server::io::state_files::{read_cluster_id, read_restore_record};
 
 /// Refuses a directory that is not whole, given the summary of its `log`.
 ///
@@ -48,16 +49,22 @@ pub(super) fn check_log_is_whole<F: Fs>(
 
     // A node writes its own snapshots and tables only after the log entries in them. Only a file that a leader has sent
     // can be ahead of the log, so such a file is a sign of damage if the node is alone.
+    //
+    // An empty node records that it has found a cluster before it receives anything, and learns the cluster's id later.
+    let is_joining =
+        || fs.open(&log.dir.join(CLUSTER), false).is_ok() && read_cluster_id(fs, log.dir).is_none();
     match &log.file_beyond_end {
-        Some(path) if is_alone(log).unwrap_or(starts_alone) => Err(OpenError::Damaged(Damage {
-            path: path.clone(),
-            offset: 0,
-            entry: None,
-            what: format!(
-                "it is newer than the log, which ends at entry {}: the files are from different moments",
-                log.last
-            ),
-        })),
+        Some(path) if is_alone(log).unwrap_or_else(|| starts_alone && !is_joining()) => {
+            Err(OpenError::Damaged(Damage {
+                path: path.clone(),
+                offset: 0,
+                entry: None,
+                what: format!(
+                    "it is newer than the log, which ends at entry {}: the files are from different moments",
+                    log.last
+                ),
+            }))
+        }
         Some(_) | None => Ok(()),
     }
 }

@@ -63,9 +63,10 @@ fn a_standalone_node_bootstraps_at_once_unless_it_has_a_cluster_file_or_quaranti
 
 #[test]
 fn quarantined_files_are_deleted_only_once_the_node_votes_in_the_same_cluster_again() {
-    let check = |cluster_id, voters: &[(u64, u8)], is_deleted| {
+    let check = |cluster_id, voters: &[(u64, u8)], committed: Option<u64>, is_deleted| {
+        let committed = committed.map(|index| (Index(index), crate::raft::Leadership::UNNAMED));
         let recovered = RecoveredMembership {
-            quarantine: Some(QuarantinedFiles { cluster_id, duplicate_of: None, committed: None }),
+            quarantine: Some(QuarantinedFiles { cluster_id, duplicate_of: None, committed }),
             ..RecoveredMembership::default()
         };
         let mut node = NodeSetup {
@@ -76,10 +77,12 @@ fn quarantined_files_are_deleted_only_once_the_node_votes_in_the_same_cluster_ag
         node.tick(200);
         assert_eq!(node.effects.has_deleted_quarantine, is_deleted, "{cluster_id:?} {voters:?}");
     };
-    check(Some(CLUSTER_A), THREE_VOTERS, true);
-    check(Some(CLUSTER_B), THREE_VOTERS, false);
-    check(None, THREE_VOTERS, false);
-    check(Some(CLUSTER_A), &[(1, 7), (2, 2), (3, 3)], false);
+    check(Some(CLUSTER_A), THREE_VOTERS, Some(1), true);
+    check(Some(CLUSTER_A), THREE_VOTERS, Some(1_000), false);
+    check(Some(CLUSTER_A), THREE_VOTERS, None, false);
+    check(Some(CLUSTER_B), THREE_VOTERS, Some(1), false);
+    check(None, THREE_VOTERS, Some(1), false);
+    check(Some(CLUSTER_A), &[(1, 7), (2, 2), (3, 3)], Some(1), false);
 }
 
 fn init_request(members: &[(u64, u8)]) -> ClusterInitRequest {

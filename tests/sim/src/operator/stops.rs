@@ -328,13 +328,6 @@ impl World {
             // The operator removes the limits from the configuration, so that the node takes those of its map.
             self.nodes[node_index].config.limits = Limits::default();
             self.schedule_start_within(node_index, Duration::from_secs(2));
-        } else if why.contains("ends at entry 0@0: the files are from different moments")
-            && self.nodes[node_index].join.is_empty()
-            && self.nodes[node_index].config.peers.is_empty()
-        {
-            // Case U74. The node has crashed amid its first snapshot, and only its flags could show that it is not alone.
-            self.set_peer_flags(node_index, super::mistakes::PeerFlagChoice::Join);
-            self.schedule_start_within(node_index, Duration::from_secs(2));
         } else if why.contains("offset")
             && (self.nodes[node_index].volume.is_damaged || why.contains("FORGOT"))
         {
@@ -367,14 +360,19 @@ impl World {
         let node = &self.nodes[node_index];
         let (disk, own) = (node.disk.fork_after_process_kill(), disk_of(&node.disk, node.dir()));
         let here = node_address(node_index).into();
-        let found = MemberRecord { disk: own, address: Some(&here), cluster_id: node.volume.quarantined };
+        let found =
+            MemberRecord { disk: own, address: Some(&here), cluster_id: node.volume.cluster, heard_ms: None };
         let confirms = |leader: &usize| {
             let Some(process) = &self.nodes[*leader].process else { return false };
             let (configuration, cluster_id) =
                 (process.replica.raft().configuration(), process.replica.membership().cluster_id());
             let address = configuration.member(node.id()).and_then(|member| member.address.as_ref());
-            let listed = MemberRecord { disk: configuration.disk_of(node.id()), address, cluster_id };
-            let agrees = configuration.has_disk_ids() && check_may_quarantine(found, listed).is_ok();
+            let disk = configuration.disk_of(node.id());
+            let is_running =
+                (0..self.nodes.len()).any(|at| self.nodes[at].disk_id == disk && self.is_responsive(at));
+            let listed = MemberRecord { disk, address, cluster_id, heard_ms: is_running.then_some(0) };
+            let agrees = configuration.has_disk_ids()
+                && check_may_quarantine(found, listed, node.volume.quarantined).is_ok();
             self.is_leader(*leader)
                 && self.is_responsive(*leader)
                 && agrees
