@@ -114,3 +114,18 @@ async fn a_rebuild_does_not_replace_quarantined_writes_that_the_cluster_lacks() 
     nodes.spawn_with(3, |options| options.wait_unit(WAIT_UNIT / 10)).await;
     eventually("the member to vote again", async || !damaged.exists()).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_node_without_addresses_starts_after_a_crash_amid_its_first_snapshot() {
+    let mut nodes = Nodes::start(2).await;
+    nodes.shutdown(2).await;
+
+    // Node 1 has no quorum, so the new directory only learns that a cluster exists.
+    let config = support::node_config(2, nodes.dir.path().join("new"), nodes.address(2));
+    let empty = Node::start(NodeOptions::of(config.clone()).join([nodes.address(1).into()])).await.unwrap();
+    eventually("the node to find its cluster", async || config.dir.join("CLUSTER").exists()).await;
+    empty.shutdown().await.unwrap();
+
+    fs::write(config.dir.join("snap-0000000000000009-0000000000000001.snap"), "from the leader").unwrap();
+    Node::start(config).await.unwrap().shutdown().await.unwrap();
+}
