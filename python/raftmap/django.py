@@ -342,10 +342,14 @@ class Cache(BaseCache):
             rows[entry.key] = entry.pack(kind_for(key, COMPUTED), data[key])
         try:
             entries.map().update(rows, ttl=ttl)
-        except (raftmap.Full, raftmap.TooLarge):
-            return [key for key in keys if not self._store(key, data[key], ttl, version, COMPUTED)]
-        except raftmap.NotDone as error:
-            self._drop(error, f"{len(keys)} entries", keys, version)
+        except raftmap.Error as error:
+            # An update that has stored some rows has the refusal as its cause.
+            refusal = error if isinstance(error, raftmap.NotDone) else error.__cause__
+            if isinstance(refusal, (raftmap.Full, raftmap.TooLarge)):
+                return [key for key in keys if not self._store(key, data[key], ttl, version, COMPUTED)]
+            if not isinstance(refusal, raftmap.NotDone):
+                raise
+            self._drop(refusal, f"{len(keys)} entries", keys, version)
             return keys
         self._keep_bound(len(rows))
         return []

@@ -274,6 +274,11 @@ def test_too_large_a_value_is_logged_but_too_large_a_session_raises_and_keeps_th
     assert cache.get(session(1)) == "small"
 
 
+def test_a_batch_that_fits_in_part_names_the_rest(small, path):
+    raftmap.open(path).update({f"own/{number}": PAGE for number in range(62)})
+    assert small.set_many({"fits": PAGE * 30, "sitemap": PAGE * 45}) == ["sitemap"]
+
+
 def test_max_entries_bounds_one_prefix_and_spares_its_sessions(cache_with):
     pages, other = cache_with("shop", MAX_ENTRIES=50), cache_with("shop:other")
     other.set_many(of_other := dict.fromkeys(map(str, range(100)), 1), 100)
