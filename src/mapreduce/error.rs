@@ -16,8 +16,8 @@ pub enum Error {
     /// The replicated map has no job of this name.
     #[error("there is no job `{0}`")]
     NoJob(String),
-    /// A program failed three times at one task, or a file of the job has changed, and the job has stopped. Fix the cause
-    /// and run the job again to resume it.
+    /// A program failed three times at one task, or a file of the job has changed, and the job has stopped. Fix the cause,
+    /// and [resume](super::Job::resume) the job or start over.
     #[error("{what}, and the job stops. Its last error output:\n{said}")]
     Failed {
         /// The task that failed, as in `map 3 (books/emma.txt) failed 3 times`.
@@ -40,10 +40,10 @@ pub enum Error {
     #[error("the job is damaged: {0}")]
     Damaged(String),
     /// [`Workers::stop`](super::Workers::stop) was called. The job is intact, and this process's running tasks were released.
-    #[error("the workers were stopped: the job is intact, run it again to resume")]
+    #[error("the workers were stopped: the job is intact, and `Job::resume` continues it")]
     Stopped,
-    /// The replicated map did not respond for a minute, or refused a request. The job is intact, and resumes when run again.
-    #[error("the job cannot use the replicated map, and resumes when run again")]
+    /// The replicated map did not respond for a minute, or refused a request. The job is intact, and can be resumed.
+    #[error("the job cannot use the replicated map, and `Job::resume` continues it")]
     Map(#[from] crate::Error),
 }
 

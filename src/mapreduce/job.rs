@@ -8,7 +8,7 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::digest::{digest_of_list, program_files};
+use super::digest::digest_of_list;
 use super::error::Error;
 use super::input::open_input_file;
 use super::layout::foreign_output_file;
@@ -23,8 +23,6 @@ const JOB_NAME_BYTES_MAX: usize = 200;
 const TASK_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
 /// A job: its input files, its output folder, and how the work is split.
-///
-/// Running a job that already exists in the replicated map, with the same parameters, resumes that job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Job {
@@ -43,6 +41,11 @@ pub struct Job {
     /// The task timeout: a task whose worker sends no heartbeat for this long is reassigned. At least 500 ms; default 10 s.
     #[doc(alias("task_timeout"))]
     pub patience: Duration,
+    /// Whether to continue the job if it exists, with the same parameters. Otherwise such a job is refused. Default false.
+    ///
+    /// The finished tasks keep their results. So set this only if nothing that the program depends on has changed in a
+    /// way that would give them other results.
+    pub resume: bool,
 }
 
 impl Job {
@@ -57,6 +60,7 @@ impl Job {
             reducers: 10,
             split: u64::MAX,
             patience: Duration::from_secs(10),
+            resume: false,
         }
     }
 
@@ -118,7 +122,7 @@ impl Job {
             split: self.split,
             files: files.len().try_into().unwrap_or(u32::MAX),
             names: digest_of_list(&files),
-            programs: program_files(program, &dir)?,
+            rust_type: program.rust_type(),
         })
     }
 

@@ -61,8 +61,8 @@
 //! - **Sorting.** A map task sorts its output in memory, spills sorted lists to disk, and merges them at the end. Equal
 //!   lines are stored once with a count, and repeated for the reduce command. A reduce task merges the map outputs, at
 //!   most 128 at a time. Lines are sorted bytewise by key and then by value, so a reduce task's input is deterministic.
-//! - **Changed files.** A job records digests of its input files, its programs and its results. If one of them changes,
-//!   the job stops, or is refused, until the original is put back.
+//! - **Changed files.** A job records digests of its input files and its results. If one of them changes, the job
+//!   stops, or is refused, until the original is put back.
 //!
 //! A Rust program gets a whole file in memory, unless [`Job::split`] is set. A file with a NUL byte in its first 64 KiB
 //! is not plain text and is never split.
@@ -173,16 +173,16 @@ impl Workers {
     }
 }
 
-/// Creates a job and works on it until it is done. If the job already exists with the same parameters, resumes it.
+/// Creates a job and works on it until it is done. A job that exists is refused, unless [`Job::resume`] is set.
 ///
 /// On success, all results are durable under their final names, and are those of the input files as they are now. A
-/// finished job whose input, program or results have changed is refused.
+/// finished job whose input or results have changed is refused.
 ///
 /// Needs a tokio runtime. Dropping the future also stops
 /// this process's work, but only [`Workers::stop`] releases its tasks to other workers.
 ///
 /// # Errors
-/// See [`Error`]. Finished tasks are kept for the next call.
+/// See [`Error`]. Finished tasks are kept for a call that resumes the job.
 pub async fn run(
     clerk: &Clerk,
     job: &Job,
@@ -271,12 +271,8 @@ async fn work_until_done(
 /// Fails unless the job runs `program`. Anybody who can write to the replicated map may have made its record.
 fn check_program(name: &str, record: &JobRecord, program: &Program) -> Result<(), Error> {
     let stored = &record.parameters;
-    let is_same = match program {
-        Program::Commands { .. } => program.shell_commands() == (stored.map.clone(), stored.reduce.clone()),
-        Program::Library(program) => {
-            stored.map.is_none() && stored.programs[0].contains_key(program.type_name())
-        }
-    };
+    let is_same = program.shell_commands() == (stored.map.clone(), stored.reduce.clone())
+        && (stored.rust_type.is_none() || stored.rust_type == program.rust_type());
     if !is_same {
         return Err(Error::Refused(format!(
             "the job `{name}` runs another program: give a worker the map and the reduce that the job was started with"
@@ -322,7 +318,7 @@ mod tests {
         let options = crate::NodeOptions::of(NodeConfig::new(1, dir.path().join("node"), address));
         let node = Node::start(options.standalone()).await.unwrap();
         std::fs::write(dir.path().join("text"), "a\n").unwrap();
-        let job = Job::new([dir.path().join("text")], dir.path().join("late"));
+        let job = Job { resume: true, ..Job::new([dir.path().join("text")], dir.path().join("late")) };
         let program = Program::commands("cat", "uniq -c");
         let workers = Workers::default();
         let seen = submit::create_or_resume_job(&RetryingClient::new(&node), &job, &program).await.unwrap();
@@ -348,7 +344,8 @@ mod tests {
     async fn a_finished_job_is_refused_while_its_input_program_or_results_differ() {
         let (dir, node) = (tempfile::tempdir().unwrap(), Node::temporary().await.unwrap());
         let write = |name, text| std::fs::write(dir.path().join(name), text).unwrap();
-        let job = Job { reducers: 1, ..Job::new([dir.path().join("text")], dir.path().join("out")) };
+        let job =
+            Job { reducers: 1, resume: true, ..Job::new([dir.path().join("text")], dir.path().join("out")) };
         let workers = Workers::default();
         let again = async || run(&node, &job, Keys::<b'1'>, &workers).await;
         let assert_refused = |result: Result<Progress, Error>, words| {
@@ -356,6 +353,8 @@ mod tests {
         };
         write("text", "old");
         assert!(!again().await.unwrap().before);
+        let unasked = Job { resume: false, ..job.clone() };
+        assert_refused(run(&node, &unasked, Keys::<b'1'>, &workers).await, "`Job::resume`");
 
         write("text", "new");
         assert_refused(again().await, "input files have changed");
@@ -368,7 +367,7 @@ mod tests {
         std::fs::remove_file(dir.path().join("out/mr-out-1")).unwrap();
         assert_refused(again().await, "mr-out-0 is gone");
         write("out/mr-out-0", "old\t1\n");
-        assert_refused(run(&node, &job, Keys::<b'2'>, &workers).await, "has changed");
+        assert_refused(run(&node, &job, Keys::<b'2'>, &workers).await, "the program is");
         assert_refused(join(&node, "out", Keys::<b'2'>, &workers).await, "another program");
         assert!(again().await.unwrap().before);
     }

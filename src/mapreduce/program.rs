@@ -9,8 +9,7 @@ use bytes::Bytes;
 /// The functions may run several times for one task, concurrently and in several processes, and the output of only one
 /// attempt is kept. A panic counts as a failure, like a failed command: the task is tried three times in all.
 ///
-/// A job knows its program by its type and its executable, and cannot see its fields. Give a job another output folder
-/// for other values of the fields.
+/// A job knows its program only by the name of its type. See [`Job::resume`](super::Job::resume).
 pub trait MapReduce: Send + Sync + 'static {
     /// Calls `emit` with each key and value for the `content` of the input file `file`. A file larger than the job's
     /// `split` is split at line ends, with one call per part.
@@ -20,7 +19,7 @@ pub trait MapReduce: Send + Sync + 'static {
     /// `key<TAB>value`.
     fn reduce(&self, key: &[u8], values: Values<'_>) -> Vec<u8>;
 
-    /// Returns the name by which a job tells this program from others in the same executable.
+    /// Returns the name by which a job tells this program from others.
     #[doc(hidden)]
     fn type_name(&self) -> &'static str {
         std::any::type_name::<Self>()
@@ -56,6 +55,14 @@ impl Program {
         match self {
             Self::Commands { map, reduce } => (Some(map.clone()), Some(reduce.clone())),
             Self::Library(_) => (None, None),
+        }
+    }
+
+    /// Returns the type of a Rust program.
+    pub(super) fn rust_type(&self) -> Option<String> {
+        match self {
+            Self::Commands { .. } => None,
+            Self::Library(program) => Some(program.type_name().into()),
         }
     }
 }

@@ -27,7 +27,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::digest::ProgramFiles;
 use super::input::InputFile;
 
 /// The format version of all records here. A job of format 1 has no digests, so it is shown but not run. A job of a
@@ -64,9 +63,9 @@ pub(super) struct JobParameters {
     pub(super) files: u32,
     /// A digest of the files' names, in their order.
     pub(super) names: String,
-    /// The files of the map program, and those of the reduce program.
+    /// The type of a Rust program. The jobs of 0.9.0 lack it.
     #[serde(default)]
-    pub(super) programs: [ProgramFiles; 2],
+    pub(super) rust_type: Option<String>,
 }
 
 /// The value of a job's key.
@@ -101,7 +100,7 @@ pub(super) struct JobRecord {
 pub(super) enum JobState {
     /// Workers may claim the job's tasks.
     Running,
-    /// The job has stopped, and all workers leave. Running the job again resumes it.
+    /// The job has stopped, and all workers leave. It can be resumed.
     Failed {
         /// Why the job stopped, such as the task that failed too often.
         #[serde(rename = "what")]
@@ -361,7 +360,7 @@ mod tests {
             split: 10,
             files: 1,
             names: "00".into(),
-            programs: [[("map.py".into(), "01".into())].into(), [].into()],
+            rust_type: None,
         };
         let state = JobState::Failed { reason: "map 3 (x) failed".into(), error_output: "no".into() };
         let job = JobRecord {
@@ -376,10 +375,12 @@ mod tests {
             pages: 1,
             parameters,
         };
-        let json = r#"{"format":2,"state":{"failed":{"what":"map 3 (x) failed","said":"no"}},"run":"ab","round":0,"patience_ms":9,"bytes":40,"input":"02","maps":4,"pages":1,"map":"cat","reduce":"uniq -c","reducers":2,"dir":"/d","out":"/d/out","split":10,"files":1,"names":"00","programs":[{"map.py":"01"},{}]}"#;
+        let json = r#"{"format":2,"state":{"failed":{"what":"map 3 (x) failed","said":"no"}},"run":"ab","round":0,"patience_ms":9,"bytes":40,"input":"02","maps":4,"pages":1,"map":"cat","reduce":"uniq -c","reducers":2,"dir":"/d","out":"/d/out","split":10,"files":1,"names":"00","rust_type":null}"#;
         let first_format = r#"{"format":1,"state":{"failed":{"what":"map 3 (x) failed","said":"no"}},"run":"ab","round":0,"patience_ms":9,"bytes":40,"maps":4,"pages":1,"map":"cat","reduce":"uniq -c","reducers":2,"dir":"/d","out":"/d/out","split":10,"files":1,"names":"00"}"#;
         assert_eq!(serde_json::to_string(&job).unwrap(), json);
         assert_eq!(serde_json::from_str::<JobRecord>(json).unwrap(), job);
+        let with_scripts = json.replace(r#""rust_type":null"#, r#""programs":[{"map.py":"01"},{}]"#);
+        assert_eq!(serde_json::from_str::<JobRecord>(&with_scripts).unwrap(), job);
         assert_eq!(serde_json::from_str::<JobRecord>(first_format).unwrap().state, job.state);
 
         let done = JobState::Done { failed: 1, given_again: [2, 3], results: "03".into() };

@@ -1,4 +1,4 @@
-//! Reads a map or reduce command as `sh` does, to find its pipes and the files that it names.
+//! Reads a map or reduce command as `sh` does, to find its pipes.
 //!
 //! `sh` reports only the last command of a pipeline. `pipefail` would not do: dash lacks it, it fails `sort | head`, and
 //! `gzip -dc | grep x || true` defeats it. So each *producer*, a command before a `|`, is wrapped in a guard.
@@ -28,8 +28,6 @@ const NESTING_MAX: usize = 100;
 pub(super) struct ShellCommand<'a> {
     text: &'a str,
     producers: Vec<Producer>,
-    /// The words without their quotes, except those to which output is redirected.
-    pub(super) words: Vec<String>,
     /// The offset of the next byte to read.
     at: usize,
     depth: usize,
@@ -164,7 +162,6 @@ impl<'a> ShellCommand<'a> {
                 self.read_redirection();
             } else {
                 let word = self.read_word();
-                self.words.push(unquoted(word));
                 match word {
                     _ if name.is_some() => {}
                     "}" | "fi" | "done" | "esac" => return false,
@@ -205,14 +202,11 @@ impl<'a> ShellCommand<'a> {
     }
 
     fn read_redirection(&mut self) {
-        let is_input = self.peek() == Some(b'<');
         let operators = ["<<<", "<<-", "<<", "<&", "<>", "<", ">>", ">&", ">|", ">"];
         let operator = operators.into_iter().find(|operator| self.eat(operator));
-        let word = unquoted(self.read_word());
-        match operator {
-            Some("<<" | "<<-") => self.documents.push((word, operator == Some("<<-"))),
-            _ if is_input => self.words.push(word),
-            _ => {}
+        let word = self.read_word();
+        if let Some("<<" | "<<-") = operator {
+            self.documents.push((word.replace(['\'', '"', '\\'], ""), operator == Some("<<-")));
         }
     }
 
@@ -285,10 +279,6 @@ impl<'a> ShellCommand<'a> {
         self.nested(|command| command.read_text(&[end], is_quoted));
         self.at += 1;
     }
-}
-
-fn unquoted(word: &str) -> String {
-    word.replace(['\'', '"', '\\'], "")
 }
 
 #[cfg(test)]

@@ -7,12 +7,10 @@
 //! - To **create** a job, a process makes the job's *work folder* for intermediate files, stores the list of input
 //!   files in *pages* of one key each, and writes the job's key last. The folder and the pages carry a random *run* id
 //!   in their names, so the preparations of different processes do not collide.
-//! - To **resume** a job, the parameters must match the stored ones, with two exceptions. The task timeout may always
-//!   change. The map or the reduce command may change while no task of that kind is done, so that the user can fix a
+//! - To **resume** a job, the caller must ask for that, because nobody can tell what a program depends on. The
+//!   parameters must match the stored ones, with two exceptions. The task timeout may always change.
+//!   The map or the reduce command may change while no task of that kind is done, so that the user can fix a
 //!   broken command. A failed job resumes in a new *round*, in which the earlier failures of its tasks no longer count.
-//!
-//! The files of a program count as part of its command. If only they have changed, and a failed job has already done some
-//! of its work with the old ones, the job starts over.
 //!
 //! Replacing the command of a running job takes two passes. The first resets the tasks and marks the job as failed,
 //! which makes the workers with the old command leave. The second finds a failed job, and resumes it with the new
@@ -38,7 +36,7 @@ use crate::results::Scan;
 /// The maximum number of map tasks in a job. Every worker keeps the state of all tasks in memory.
 const MAP_TASKS_MAX: u64 = 1_000_000;
 
-/// Creates the job, or resumes it if it exists, and returns its record. The job is then either running or done.
+/// Creates the job, or resumes it if it exists and the caller asks for that, and returns its record. The job is then either running or done.
 pub(super) async fn create_or_resume_job(
     store: &RetryingClient,
     job: &Job,
@@ -125,6 +123,15 @@ async fn resume_job(
     let record = found.value;
     check_has_digests(&job.name, &record)?;
 
+    if !job.resume {
+        return Err(Error::Refused(format!(
+            "the job `{}` exists: `Job::resume` continues it and keeps the results of its finished tasks, so use that only \
+             if the program would still give those; {}",
+            job.name,
+            paths.restart_instructions()
+        )));
+    }
+
     let refuse = |difference: String| {
         Err(Error::Refused(format!(
             "there is a job `{}` with different parameters: {difference}. Use the same parameters to resume it, or name \
@@ -145,11 +152,6 @@ async fn resume_job(
         let may_replace_command =
             if record.is_done() { false } else { reset_tasks(store, &job.name, &record, kind).await? };
         if !may_replace_command {
-            let stored = &record.parameters;
-            let has_same_commands = stored.map == parameters.map && stored.reduce == parameters.reduce;
-            if has_same_commands && matches!(record.state, JobState::Failed { .. }) {
-                return discard_job(store, key, version, &record, paths).await.map(|()| None);
-            }
             return refuse(format!("{difference}, and some of the work is done"));
         }
 
@@ -179,25 +181,6 @@ async fn resume_job(
     Ok(store.compare_and_swap(key, version, &next).await?.map(|_| next))
 }
 
-/// Removes a failed job with its files, so that it can be created again.
-async fn discard_job(
-    store: &RetryingClient,
-    key: &str,
-    version: u64,
-    record: &JobRecord,
-    paths: JobPaths,
-) -> Result<(), Error> {
-    let reducers = record.parameters.reducers;
-    let remove_files = move || {
-        // The work folder goes first, so that no late worker can rename another result.
-        paths.remove_work_folder();
-        (0..reducers).for_each(|reduce| _ = fs::remove_file(paths.result_file(reduce)));
-        Ok(())
-    };
-    run_blocking(remove_files).await?;
-    store.delete_matching(key, |found| found == key.as_bytes(), version + 1).await
-}
-
 /// Returns the record of an unfinished job with the new task timeout. A failed job also begins a new round, with the
 /// commands in `asked`.
 fn resumed_record(record: JobRecord, asked: &JobParameters, timeout_ms: u64) -> JobRecord {
@@ -205,8 +188,8 @@ fn resumed_record(record: JobRecord, asked: &JobParameters, timeout_ms: u64) -> 
         return JobRecord { timeout_ms, ..record };
     }
 
-    let JobParameters { map, reduce, programs, .. } = asked.clone();
-    let parameters = JobParameters { map, reduce, programs, ..record.parameters };
+    let JobParameters { map, reduce, rust_type, .. } = asked.clone();
+    let parameters = JobParameters { map, reduce, rust_type, ..record.parameters };
     let round = record.round.saturating_add(1);
     JobRecord { state: JobState::Running, round, timeout_ms, parameters, ..record }
 }
@@ -278,14 +261,12 @@ fn first_command_difference(stored: &JobParameters, asked: &JobParameters) -> Op
     let shown = |command: &Option<String>| command.clone().unwrap_or_else(|| "a Rust program".into());
     let commands =
         [(TaskKind::Map, &stored.map, &asked.map), (TaskKind::Reduce, &stored.reduce, &asked.reduce)];
-    let files = stored.programs.iter().zip(&asked.programs);
+    if let (Some(stored), Some(asked)) = (&stored.rust_type, &asked.rust_type) {
+        return Some((TaskKind::Map, describe_difference("the program", stored, asked)?));
+    }
 
-    commands.into_iter().zip(files).find_map(|((kind, stored, asked), (stored_files, asked_files))| {
-        // A file that did not exist at first is no part of the program: the command may have written it.
-        let changed = stored_files.iter().find(|(name, digest)| asked_files.get(*name) != Some(digest));
-        let difference = describe_difference(kind.name(), &shown(stored), &shown(asked))
-            .or_else(|| changed.map(|(name, _)| format!("`{name}` has changed")));
-        Some((kind, difference?))
+    commands.into_iter().find_map(|(kind, stored, asked)| {
+        Some((kind, describe_difference(kind.name(), &shown(stored), &shown(asked))?))
     })
 }
 

@@ -35,7 +35,7 @@ use tokio::task::JoinSet;
 
 use super::attempt::{TaskAttempt, TaskAttemptFailure, TaskAttemptLimits};
 use super::control::TaskAttemptControl;
-use super::digest::{ProgramFiles, changed_file, digest_of_list};
+use super::digest::digest_of_list;
 use super::error::Error;
 use super::input::{InputFile, InputSplit, all_input_splits, check_input_files};
 use super::layout::{JobPaths, attempt_in_file_name, sync_folder};
@@ -295,7 +295,7 @@ impl MapReduceWorker {
 
         if record.parameters != self.record.parameters {
             return Err(Error::Refused(format!(
-                "the job `{}` now has a different command: run this again",
+                "the job `{}` now has a different command: join it with that command",
                 self.name
             )));
         }
@@ -642,7 +642,6 @@ impl MapReduceWorker {
     /// instead if one of its files has changed.
     async fn finish_job(&mut self) -> Result<(), Error> {
         let (paths, parts) = (self.paths.clone(), self.parts.clone());
-        let programs = self.record.parameters.programs.clone();
         let (attempts, digests) = (self.reduces.committed_attempts(), self.reduces.digests());
         let results = digest_of_list(&digests);
 
@@ -655,7 +654,7 @@ impl MapReduceWorker {
                     renamed => renamed?,
                 }
             }
-            check_files_at_end(&paths, &parts, &programs, &digests)?;
+            check_files_at_end(&paths, &parts, &digests)?;
             sync_folder(&paths.out)
         });
         match finished.await {
@@ -719,22 +718,14 @@ impl MapReduceWorker {
     }
 }
 
-/// Fails with `Error::Refused` if an input file, a file of the `programs` or a result has changed. `digests` are
+/// Fails with `Error::Refused` if an input file or a result has changed. `digests` are
 /// those with which the results were written.
-fn check_files_at_end(
-    paths: &JobPaths,
-    parts: &[InputSplit],
-    programs: &[ProgramFiles],
-    digests: &[String],
-) -> Result<(), Error> {
+fn check_files_at_end(paths: &JobPaths, parts: &[InputSplit], digests: &[String]) -> Result<(), Error> {
     let refuse = |change: String| Error::Refused(paths.with_remedy(&change));
     check_input_files(parts, &paths.dir).map_err(|error| match error {
         Error::Refused(change) => refuse(change),
         error => error,
     })?;
-    if let Some(name) = programs.iter().find_map(|files| changed_file(files, &paths.dir)) {
-        return Err(refuse(format!("{name} has changed since the job began")));
-    }
 
     let found = paths.result_digests(digests.len() as u32)?;
     match found.iter().zip(digests).position(|(found, written)| found != written) {

@@ -21,6 +21,7 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
         "with `raftmap::restore`, from that directory and any backup",
         "with raftmap restore --from DIR [--from BACKUP] --dir NEW --accept-lost-writes",
     ),
+    ("`Job::resume`", "--resume"),
     ("`NodeConfig::peers`", "--peers"),
     ("address with `NodeOptions::advertise`", "address with --advertise HOST:PORT"),
     ("`NodeOptions::advertise`", "--advertise"),

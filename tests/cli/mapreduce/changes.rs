@@ -45,29 +45,27 @@ fn a_file_that_changes_during_the_job_fails_it() {
         ("cat", "cat; [ ! -e out/mr-out-0 ] || echo >> out/mr-out-0", "mr-out-0 has changed"),
         ("cat", "cat; rm -f out/mr-out-0", "mr-out-0 is gone"),
         ("cat", "cat; : > out/mr-out-2", "mr-out-2 is no result"),
-        ("sh script", "cat; echo >> script", "script has changed"),
     ] {
-        let job = small_job("out", map, reduce);
-        fs::write(job.dir.path().join("script"), "cat").unwrap();
-        assert_ends(&job, 1, words);
+        assert_ends(&small_job("out", map, reduce), 1, words);
     }
 }
 
 #[test]
 fn the_results_of_two_versions_of_a_script_are_never_mixed() {
-    let job = small_job("script", "sh map.sh", "cat");
+    let mut job = small_job("script", "sh $(echo map).sh", "cat");
+    job.resumes = false;
     let write = |script| fs::write(job.dir.path().join("map.sh"), script).unwrap();
     write("echo first; [ $RAFTMAP_FILE = pg-0.txt ]");
     assert_ends(&job, 1, "map 1 (pg-1.txt) failed");
-    write("echo second");
-    assert_ends(&job, 0, "");
-    job.assert_local_job_matches_sequential_run();
 
-    write("echo third");
-    assert_ends(&job, 2, "`map.sh` has changed");
-    fs::remove_dir_all(job.dir.path().join(job.name)).unwrap();
-    assert_ends(&job, 0, "");
-    job.assert_local_job_matches_sequential_run();
+    // The job has failed, and then it is done.
+    for script in ["echo second", "echo third"] {
+        write(script);
+        assert_ends(&job, 2, "--resume continues it");
+        fs::remove_dir_all(job.dir.path().join(job.name)).unwrap();
+        assert_ends(&job, 0, "");
+        job.assert_local_job_matches_sequential_run();
+    }
 }
 
 #[test]

@@ -92,6 +92,8 @@ pub(crate) struct TestJob {
     /// By default it never runs out.
     pub(crate) task_timeout: &'static str,
     pub(crate) files: Vec<String>,
+    /// Whether `run` gets `--resume`, as it does by default.
+    pub(crate) resumes: bool,
 }
 
 impl TestJob {
@@ -103,7 +105,7 @@ impl TestJob {
             fs::write(dir.path().join(file), sample_text(number)).unwrap();
         }
         let (map, reduce) = (map.into(), reduce.into());
-        Self { dir, name, map, reduce, reducers: 10, task_timeout: "1h", files }
+        Self { dir, name, map, reduce, reducers: 10, task_timeout: "1h", files, resumes: true }
     }
 
     /// `mapreduce run`, without saying where.
@@ -114,6 +116,7 @@ impl TestJob {
     /// The same with its folder typed like this.
     pub(crate) fn command_with_output(&self, out: &str) -> Command {
         let mut run = raftmap_command_in(self.dir.path(), &["mapreduce", "run", "--json"]);
+        run.args(self.resumes.then_some("--resume"));
         run.args(["--out", out, "--task-timeout", self.task_timeout]);
         run.args(["--map", &self.map, "--reduce", &self.reduce, "--reducers", &self.reducers.to_string()]);
         run.args(&self.files);

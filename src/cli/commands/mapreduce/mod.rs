@@ -43,12 +43,13 @@ To allow a failure before a `|`, write `{ diff a b || true; } | cut -c3-`.
 A text file larger than --split is split at line ends: the command then gets part RAFTMAP_PART (from 1) of RAFTMAP_PARTS. \
 Compressed files, UTF-16 and anything else that is not plain text are never split.
 
-To resume a job after any interruption, run the same command line again. The map or reduce command may be changed as long as it \
-has not completed a task. A failed job starts over if a script that had completed tasks is changed.
+A job that exists is refused. To continue it after a failure or an interruption, add --resume to the same command line. Its finished \
+tasks keep their results, whatever has changed in your scripts, their modules or the environment. If such a change affects those \
+results, remove OUT and start over. With --resume, the map or reduce command may be replaced as long as it has not completed a task.
 
 Exit codes: 0 all output files are written; 1 a command failed three times, or a file changed during the job; 2 invalid \
-arguments, or the job is done and a file has changed since; 4 the job was stopped, or a \
-file cannot be read or written: run it again to resume; 5 another process is using OUT, or OUT is damaged.
+arguments, or OUT is not empty, or the job is done and a file has changed since; 4 the job was stopped, or a \
+file cannot be read or written: --resume continues it; 5 another process is using OUT, or OUT is damaged.
 
 A file with a NUL byte in its first 64 KiB is one task. Keys and values are bytes. A key goes to output file (fnv1a32(key) & \
 0x7fffffff) % reducers; these rules come from the labs of MIT's course 6.5840. A command is finished when it has exited and its \
@@ -56,10 +57,10 @@ standard output is closed, so its background processes must not keep that open.
 
 Retries prefer other workers, since a program may be missing on only one machine. If `run` gets SIGKILL, its commands keep \
 running until they next read or print. On Ctrl-C it releases its tasks. All workers exit when the job is done. \
-If the job is already done, `run` says so, provided that its input, its output and the files that its commands name are unchanged.
+If the job is already done, `run --resume` says so, provided that its input and its output are unchanged.
 
 Without servers, `work` and `status` use this machine's `raftmap serve` node, and `run` starts its own node in \
-OUT/.raftmap/node, which stays to record completion. If that process crashes, the job waits until you run it again.
+OUT/.raftmap/node, which stays to record completion. If that process crashes, the job waits until you resume it.
 
 To reuse the name of a finished job in a cluster, run `raftmap delete mapreduce/job/NAME`.
 
@@ -124,6 +125,9 @@ pub(crate) struct MapReduceRunArgs {
     /// Output directory, new or empty
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
+    /// Continue the job if it exists, and keep the results of its finished tasks
+    #[arg(long)]
+    resume: bool,
     /// The job's name, for `work` and `status`. Default: the name of the output directory
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
@@ -237,6 +241,7 @@ impl MapReduceRunArgs {
         let mut job = Job::new(self.files, self.out);
         job.name = self.job.unwrap_or(job.name);
         job.reducers = self.reducers;
+        job.resume = self.resume;
         job.split = self.split.unwrap_or(job.split);
         job.patience = self.task_timeout;
         let program = Program::commands(self.map, self.reduce);
@@ -289,7 +294,7 @@ async fn run_with_progress(
             signals::exit_on_stop_signal();
             workers.stop();
             let _cut_off = tokio::time::timeout(WORKER_STOP_TIMEOUT, job).await;
-            return Err(CliFailure::not_done(format!("stopped by {signal}: run the same command again to resume the job")));
+            return Err(CliFailure::not_done(format!("stopped by {signal}: `run --resume` continues the job")));
         }
     };
     status_line.clear();

@@ -1,7 +1,7 @@
 //! The node that `raftmap mapreduce run` starts in its own process when it is given no cluster.
 //!
 //! A job keeps the state of its tasks in a map. This node holds that map in a data directory inside the job's output
-//! directory, so running the same command again finds the state and resumes the job.
+//! directory, where a later `run --resume` finds it.
 
 use std::time::Duration;
 
