@@ -54,7 +54,8 @@ pub use crate::restore::progress::{Progress, Step};
 pub struct Backup {
     /// The backup reflects the log up to this index, and nothing later.
     pub index: u64,
-    /// The number of pairs.
+    /// The number of pairs. Unlike [`Clerk::len`], this includes those that hold jobs, the types of typed maps, and the data of
+    /// Python's backends. Locks do not count.
     pub pairs: u64,
     /// The file's size in bytes.
     pub bytes: u64,

@@ -189,7 +189,7 @@ impl Contents {
         }
         let map = decoder.finish().map_err(backup_content_error(file))?;
 
-        Ok(Self { backup: summarize_backup(&reader, map.len() as u64), map })
+        Ok(Self { backup: summarize_backup(&reader, map.exported_len()), map })
     }
 
     /// Returns the backup's summary.

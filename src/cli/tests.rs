@@ -174,7 +174,7 @@ fn sample_command_lines_of_every_subcommand_parse() {
         "raftmap serve --id 4 --dir d --listen 127.0.0.1:7004 --join 127.0.0.1:7001 --learner --no-repair",
         "raftmap serve --id 4 --dir d --listen 127.0.0.1:7004 --peers 1=127.0.0.1:7001,4=127.0.0.1:7004 --replace 3",
         "raftmap export --servers 127.0.0.1:1",
-        "raftmap import map.jsonl --if-absent --partial --from-line 7 --servers 127.0.0.1:1",
+        "raftmap import map.jsonl --if-absent --partial --servers 127.0.0.1:1",
         "raftmap backup --out map.backup --servers 127.0.0.1:1",
         "raftmap backup --check map.backup",
         "raftmap log verify --dir d",

@@ -44,7 +44,7 @@ pub enum Action {
     Take { lease: LeaseTerms, attempts_max: u32, unix_ms: u64 },
     /// Ends the run of a job, or the stay of a failed one. The value is the reason. The result is 1 if that has set the job aside.
     End { job: u64, ending: Ending, unix_ms: u64 },
-    /// Adds a job from an export, at most once. The result is the number of jobs that the transaction has added.
+    /// Adds a job from an export.
     Import(JobImport),
     /// Ends a lease in order, so its jobs count no death. No worker has seen those that it took after the log index `begun_through`.
     Resign { lease: u64, begun_through: u64 },
@@ -83,10 +83,6 @@ pub enum Ending {
 /// A job of an export. The step's value is the job's reason, and then its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobImport {
-    /// The hash of all that the export has of this queue.
-    pub source: u64,
-    /// The job's number among those of the source, from 1. Each is added at most once.
-    pub position: u64,
     /// Whether a queue that has had other jobs gets this one too.
     pub is_forced: bool,
     /// The time until the job is due, or `None` for a failed job.

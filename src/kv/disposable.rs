@@ -97,8 +97,7 @@ impl StateMachine {
     /// Returns `false` if the map surely has no disposable pair. This never waits for the disk.
     pub(crate) fn may_have_disposable_pairs(&self) -> bool {
         let first = Scan { limit: 1, ..Scan::prefix(InternalSpace::Python.key(b"")) };
-        self.pairs.internal_length > 0
-            && !self.pairs.scan_keys(&first).is_ok_and(|page| page.pairs.is_empty())
+        self.pairs.internal.all > 0 && !self.pairs.scan_keys(&first).is_ok_and(|page| page.pairs.is_empty())
     }
 
     /// Searches one window for victims with a footprint of up to about `bytes` in all.

@@ -28,7 +28,8 @@ pub(crate) const INTERNAL_HEAD_BYTES: usize = INTERNAL_PREFIX.len() + 1;
 /// The byte before a segment of a lock's name that begins like a contender's digits, or with this byte.
 pub(super) const LOCK_ESCAPE: u8 = b'~';
 
-/// A part of the internal key space. The discriminant is stored in the keys.
+/// A part of the internal key space. The discriminant is stored in the keys. A space with data also belongs in
+/// [`Self::EXPORTED`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum InternalSpace {
@@ -46,6 +47,8 @@ pub enum InternalSpace {
     Jobs = b'j',
     /// Which queues have had jobs.
     UsedQueues = b'u',
+    /// How far each imported file has come.
+    Imports = b'i',
     /// Leases, and the lists of their property.
     Leases = b'e',
     /// Never stored. The condition of a held lock has such a key until the client commits it.
@@ -55,6 +58,15 @@ pub enum InternalSpace {
 impl InternalSpace {
     /// The spaces of leases, locks and jobs, whose keys depend on each other.
     pub(crate) const OF_ACTIONS: [Self; 3] = [Self::Leases, Self::Locks, Self::Jobs];
+
+    /// The spaces with the user's data, in key order. The others are *local*: their keys mean nothing in another map, and so are
+    /// neither exported nor counted.
+    pub const EXPORTED: &[Self] = &[Self::Jobs, Self::Python, Self::OldQueues, Self::TypedMaps];
+
+    /// Returns the name in `key`, or `None` if `key` is in none of the [exported](Self::EXPORTED) spaces.
+    pub fn exported_name_in(key: &[u8]) -> Option<&[u8]> {
+        Self::EXPORTED.iter().find_map(|space| space.name_in(key))
+    }
 
     /// Returns the internal key for `name` in this space.
     pub fn key(self, name: &[u8]) -> Bytes {
@@ -71,6 +83,28 @@ impl InternalSpace {
 #[inline]
 pub fn is_internal(key: &[u8]) -> bool {
     key.starts_with(INTERNAL_PREFIX)
+}
+
+/// How many keys of a map are internal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct InternalCounts {
+    pub(crate) all: usize,
+    /// Those that are not [exported](InternalSpace::EXPORTED). This lacks any that 0.9.0 has written to tables.
+    pub(crate) local: usize,
+}
+
+impl InternalCounts {
+    /// Counts `key` in or out, if it is internal.
+    #[inline]
+    pub(crate) fn add(&mut self, key: &[u8], by: isize) {
+        if !is_internal(key) {
+            return;
+        }
+        self.all = self.all.saturating_add_signed(by);
+        if InternalSpace::exported_name_in(key).is_none() {
+            self.local = self.local.saturating_add_signed(by);
+        }
+    }
 }
 
 /// Returns the key on which a client needs rights to use `key`: the name of an internal key, and any other key itself. The keys
@@ -143,7 +177,7 @@ impl PairStore {
     /// `None` for any other range.
     #[inline]
     pub(super) fn parts_around_internal(&self, keys: &Keys, direction: Direction) -> Option<[Keys; 2]> {
-        if self.internal_length == 0 || is_internal(keys.start_key()) || !keys.contains(INTERNAL_PREFIX) {
+        if self.internal.all == 0 || is_internal(keys.start_key()) || !keys.contains(INTERNAL_PREFIX) {
             return None;
         }
 

@@ -525,7 +525,12 @@ impl StateMachine {
 
     /// Returns the number of keys, without the internal keys.
     pub fn len(&self) -> usize {
-        self.pairs.length.saturating_sub(self.pairs.internal_length)
+        self.pairs.length.saturating_sub(self.pairs.internal.all)
+    }
+
+    /// Returns the number of pairs that an export has, which is what backups and the status report.
+    pub(crate) fn exported_len(&self) -> u64 {
+        self.pairs.length.saturating_sub(self.pairs.internal.local) as u64
     }
 
     /// Returns the number of keys, with the internal keys.

@@ -319,9 +319,7 @@ impl<'a> TransactionOverlay<'a> {
                 self.take(lease, key, attempts_max, unix_ms)?.into()
             }
             Action::End { job, ending, unix_ms } => self.end_job(step, value, (job, ending, unix_ms))?.into(),
-            Action::Import(import) => {
-                self.number.saturating_add(self.import_job(step, value, import)?.into())
-            }
+            Action::Import(import) => self.import_job(step, value, import).map(|()| 0)?,
         })
     }
 

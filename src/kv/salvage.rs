@@ -7,7 +7,7 @@ use raftmap_storage::table::{Table, TablePart, TableRecord};
 use raftmap_storage::types::Position;
 
 use super::command::{LogTime, Proposal, SessionId, SessionOwner};
-use super::internal::is_internal;
+use super::internal::InternalCounts;
 use super::layers::ReadResult;
 use super::limits::Limits;
 use super::machine::StateMachine;
@@ -21,7 +21,7 @@ use super::store::ttl::{Ttls, max_keys_expired_by};
 #[derive(Default)]
 pub(crate) struct RecordCounts {
     pairs: usize,
-    internal_pairs: usize,
+    internal: InternalCounts,
     bytes: u64,
     ttls: usize,
     ttl_key_bytes: u64,
@@ -32,7 +32,7 @@ impl RecordCounts {
     pub(crate) fn add(&mut self, TableRecord { part, key, value, .. }: TableRecord<'_>) {
         if part == TablePart::Pairs {
             self.pairs += 1;
-            self.internal_pairs += usize::from(is_internal(key));
+            self.internal.add(key, 1);
             self.bytes += (key.len() + value.len()) as u64;
         } else {
             self.ttls += 1;
@@ -54,7 +54,7 @@ impl StateMachine {
         let ttls = Ttls { count: counts.ttls, key_bytes: counts.ttl_key_bytes, ..Ttls::default() };
         let mut pairs = PairStore {
             length: counts.pairs,
-            internal_length: counts.internal_pairs,
+            internal: counts.internal,
             bytes: counts.bytes,
             ttls: Arc::new(ttls),
             ..PairStore::default()

@@ -351,11 +351,6 @@ impl<R: BufRead> ExportReader<R> {
         Self { lossy, ..self }
     }
 
-    /// Returns the number of lines that were read.
-    pub fn lines_read(&self) -> usize {
-        self.line
-    }
-
     /// Returns whether a trailer has followed the last pair, which marks the file as complete.
     pub fn has_read_trailer(&self) -> bool {
         self.is_complete

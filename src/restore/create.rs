@@ -197,7 +197,7 @@ impl<F: Fs> Found<F> {
         Ok(Restored {
             era: configuration.era,
             index: index.0,
-            pairs: map.len() as u64,
+            pairs: map.exported_len(),
             cluster_id,
             source_cluster_id,
         })

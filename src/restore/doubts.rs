@@ -367,7 +367,7 @@ impl Doubts {
             self.written.iter().filter(|(_, is_certain)| !**is_certain).map(|(key, _)| Ok(key.clone()));
 
         let all = ranges.map(Ok).chain(salvaged.chain(written).map(|key| key.map(Loss::Key)));
-        // Of the library's own keys, only the queues concern the user. Each is named once.
+        // Of the library's own keys, only the exported ones concern the user. Each queue is named once.
         let mut named = BTreeSet::new();
         let queues = self.queues.iter().cloned().map(|name| Ok(Loss::Queue(name)));
         Box::new(all.chain(queues).filter_map(move |loss| {
@@ -375,7 +375,10 @@ impl Doubts {
                 Ok(Loss::Queue(name)) => name,
                 Ok(Loss::Key(key)) if is_internal(&key) => match QueueKeys::parse(&key) {
                     Some((queue, _)) => Bytes::copy_from_slice(queue.name()),
-                    None => key.slice_ref(OldQueuePart::parse(&key)?.0),
+                    None if let Some((name, _)) = OldQueuePart::parse(&key) => key.slice_ref(name),
+                    None => {
+                        return InternalSpace::exported_name_in(&key).is_some().then_some(Ok(Loss::Key(key)));
+                    }
                 },
                 other => return Some(other),
             };

@@ -159,7 +159,7 @@ pub struct Restored {
     pub era: u32,
     /// The index at which the new cluster's log starts.
     pub index: u64,
-    /// The number of pairs in the restored map.
+    /// The number of pairs in the restored map, counted as in a [backup](crate::backup::Backup::pairs).
     pub pairs: u64,
     /// The id of the new cluster.
     pub cluster_id: ClusterUuid,
@@ -242,9 +242,9 @@ impl<F: Fs> Found<F> {
         self.0.map.applied().index.0
     }
 
-    /// Returns the number of pairs that would be restored.
+    /// Returns the number of pairs that would be restored, counted as in a [backup](crate::backup::Backup::pairs).
     pub fn pairs(&self) -> u64 {
-        self.0.map.len() as u64
+        self.0.map.exported_len()
     }
 
     /// Returns a page of the pairs that would be restored, as [`Clerk::scan`](crate::Clerk::scan) does. The first call

@@ -45,7 +45,7 @@ pub struct NodeStatus {
     pub fsync_p99_us: u64,
     /// The number of syncs since the node started.
     pub syncs: u64,
-    /// The number of key-value pairs in the map.
+    /// The number of key-value pairs in the map, counted as in a [backup](crate::backup::Backup::pairs).
     pub pairs: u64,
     /// The number of open client sessions.
     pub sessions: u64,

@@ -3,9 +3,7 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use support::{
-    CommandOutput, RunningProcess, SingleNode, TIMEOUT, eventually_blocking, raftmap_command, run,
-};
+use support::{CommandOutput, RunningProcess, SingleNode, TIMEOUT, raftmap_command, run};
 
 fn cluster_id(map: &SingleNode) -> String {
     map.call(&["put", "color", "green"]).expect_code(0);
@@ -22,11 +20,6 @@ fn a_new_cluster_at_the_same_address_fails_an_import_and_a_watch() {
     let mut import =
         import.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut input = import.stdin.take().unwrap();
-    let mut feed = |prefix: &str| {
-        let line = |at| format!("{{\"key\":\"{prefix}{at:03}\",\"value\":\"v\"}}\n");
-        // The import has ended already where the node died before its last answers left.
-        let _ended = input.write_all((0..256).map(line).collect::<String>().as_bytes());
-    };
     let watch = RunningProcess::start(&mut raftmap_command(&[
         "watch",
         "",
@@ -37,22 +30,21 @@ fn a_new_cluster_at_the_same_address_fails_an_import_and_a_watch() {
         "--timeout",
         TIMEOUT,
     ]));
-    feed("old");
-    eventually_blocking("the first batch", || {
-        call(&["scan", "old"]).expect_code(0).stdout_text().lines().count() == 256
-    });
-    watch.wait_for_line("old255");
+    // The import reads more than a pipe holds only once it knows its cluster.
+    let line = |at| format!("{{\"key\":\"{at}\",\"value\":\"{}\"}}\n", "v".repeat(20_000));
+    input.write_all((0..100).map(line).collect::<String>().as_bytes()).unwrap();
+    call(&["put", "old", "v"]).expect_code(0);
+    watch.wait_for_line("old");
     drop(node);
     let mut serve = raftmap_command(&["serve", "--listen", &address]);
     let _node = RunningProcess::start(serve.arg("--dir").arg(dir.path().join("empty")));
     let refusal = "which is not a restore of cluster";
     let watched = watch.wait_output().expect_code(4);
     assert!(watched.stderr.contains(refusal), "{watched:?}");
-    feed("new");
     drop(input);
     let ended = CommandOutput::from_output(import.wait_with_output().unwrap());
-    let message = ended.expect_code(3).stderr;
-    assert!(message.contains(refusal) && !message.contains("--from-line"), "{message}");
+    let message = ended.expect_code(4).stderr;
+    assert!(message.contains(refusal), "{message}");
     assert_eq!(call(&["scan", ""]).expect_code(0).stdout_text(), "");
     call(&["put", "later", "v"]).expect_code(0);
 }

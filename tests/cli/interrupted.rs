@@ -3,9 +3,7 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use support::{
-    CommandOutput, RunningProcess, SingleNode, eventually_blocking, free_address, raftmap_command,
-};
+use support::{CommandOutput, RunningProcess, SingleNode, free_address, raftmap_command};
 
 fn lines(count: u32, more_fields: &str) -> String {
     (0..count).map(|key| format!("{{\"key\":\"{key:05}\",\"value\":\"v\"{more_fields}}}\n")).collect()
@@ -46,26 +44,20 @@ fn an_import_that_cannot_keep_fencing_tokens_rising_fails() {
         &["import", "-"],
         &format!("{}{{\"pairs\":1,\"index\":5000000000}}\n", lines(1, "")),
     );
-    assert!(refused.stderr.contains("tokens would repeat"), "{refused:?}");
+    assert!(refused.stderr.contains("tokens may repeat"), "{refused:?}");
     assert_eq!((refused.code, has_key(&node, "00000")), (Some(4), false));
 
-    // A streamed pipe is checked at its end, and by its pairs' versions if it has no last line.
-    let streamed = run_reading(&node, &["import", "-", "--partial"], &pair).expect_code(3);
-    assert!(streamed.stderr.contains("tokens would repeat"), "{streamed:?}");
+    // A file without a last line is checked by its pairs' versions.
+    let partial = run_reading(&node, &["import", "-", "--partial"], &pair).expect_code(4);
+    assert!(partial.stderr.contains("tokens may repeat"), "{partial:?}");
     run_reading(&node, &["import", "-", "--partial", "--max-advance", "0"], &pair).expect_code(0);
 }
 
 #[test]
-fn an_interrupted_import_prints_the_line_to_go_on_with() {
+fn an_export_that_is_cut_off_in_a_pipe_changes_nothing() {
     let node = SingleNode::start(&[]);
-    let (import, _open) = start_reading(&node, &["import", "-"], &lines(600, ",\"version\":1"));
-    eventually_blocking("two batches", || has_key(&node, "00511"));
-    import.signal("INT");
-    let ended = import.wait_output().expect_code(3);
-    assert!(
-        ["--from-line 257", "--from-line 513"].iter().any(|hint| ended.stderr.contains(hint)),
-        "{ended:?}"
-    );
+    run_reading(&node, &["import", "-"], &lines(600, ",\"version\":1")).expect_code(2);
+    assert!(!has_key(&node, "00000"));
 }
 
 #[test]

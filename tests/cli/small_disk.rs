@@ -31,7 +31,7 @@ fn a_map_at_its_default_quota_is_overwritten_and_deleted() {
     let import = |keys: std::ops::Range<u32>| {
         let pair = |key| format!("{}\n", json!({ "key": format!("{key:04}"), "value": "v".repeat(50_000) }));
         std::fs::write(&file, keys.map(pair).collect::<String>()).unwrap();
-        node.call(&["import", file.to_str().unwrap(), "--partial"])
+        node.call(&["import", file.to_str().unwrap(), "--partial", "--overwrite"])
     };
     let batches =
         (0..40).take_while(|batch| import(batch * 20..(batch + 1) * 20).code == Some(0)).count() as u32;

@@ -279,12 +279,7 @@ fn an_import_adds_each_job_once_and_only_on_request_to_a_queue_that_has_had_othe
     std::fs::write(&export, run(&["export", "--dir", &old]).expect_code(0).stdout).unwrap();
 
     assert_eq!(finish_all(&new), 0);
-    for (flags, jobs) in [
-        (&["--jobs", "skip"][..], 0),
-        (&["--from-line", "99"], 300),
-        (&[], 0),
-        (&["--from-line", "99", "--jobs", "add"], 0),
-    ] {
+    for (flags, jobs) in [(&["--jobs", "skip"][..], 0), (&[], 300), (&[], 0), (&["--jobs", "add"], 0)] {
         import(&new, flags).expect_code(0);
         assert_eq!(finish_all(&new), jobs, "{flags:?}");
     }

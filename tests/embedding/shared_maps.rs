@@ -53,7 +53,8 @@ fn a_guest_has_every_call_before_and_after_a_takeover() {
         handles.watch.next().unwrap().unwrap();
         assert_eq!(guest.pairs(Keys::prefix("k")).count(), 1);
         assert!(guest.snapshot().unwrap().get("key").unwrap().is_some());
-        assert_eq!(guest.backup(home.path().join("backup")).unwrap().pairs, heir.len().unwrap());
+        // The record of the typed map counts too.
+        assert_eq!(guest.backup(home.path().join("backup")).unwrap().pairs, heir.len().unwrap() + 1);
         guest.compact().unwrap();
         // A single check gives the host only a second.
         eventually_blocking("readiness", || guest.node().unwrap().readiness().unwrap().is_ready());

@@ -58,18 +58,6 @@ fn export_and_import_copy_a_map_between_clusters() {
     let refused = import(&new, &file, &["--partial"]).expect_code(2);
     assert!(refused.stderr.contains("line 702"), "{refused:?}");
     assert_eq!(pairs(&new.call(&["export"]).expect_code(0)), pairs(&before));
-    let mut piped = raftmap_command(&["import", "-", "--partial"]);
-    piped.args(new.connection_args()).stdin(fs::File::open(&file).unwrap());
-    let halfway = CommandOutput::from_output(piped.output().unwrap()).expect_code(3);
-    assert!(halfway.stderr.contains("go on with --from-line 702"), "{halfway:?}");
-    import(&new, &file, &["--partial", "--from-line", "703"]).expect_code(0);
-
-    // A mistake in a pipe keeps the pairs right before it out as well.
-    fs::write(&file, [&lines[..299].join("\n"), "no pair"].join("\n")).unwrap();
-    let halfway = CommandOutput::from_output(piped.stdin(fs::File::open(&file).unwrap()).output().unwrap())
-        .expect_code(3);
-    assert!(halfway.stderr.contains("line 300: "), "{halfway:?}");
-    assert!(halfway.stderr.contains("256 pairs are in, go on with --from-line 257"), "{halfway:?}");
 }
 
 #[test]
@@ -92,7 +80,6 @@ fn importing_a_file_with_an_invalid_line_changes_nothing() {
     node.call(&["get", "a"]).expect_code(1);
     // An export with lines removed.
     fs::write(&file, format!("{good}\n{{\"pairs\":2}}\n")).unwrap();
-    import(&node, &file, &["--partial", "--from-line", "9"]).expect_code(2);
     assert_eq!(import(&node, &file, &["--partial"]).expect_code(0).stdout_text(), "1 pairs put\n");
 }
 
@@ -171,7 +158,7 @@ async fn long_imports_exports_and_backups_report_progress() {
         }
     });
     let output = first_line(&mut import).unwrap().unwrap();
-    assert!(output.contains(" pairs (") && output.ends_with(" s)"), "{output}");
+    assert!(output.contains("checking line ") && output.ends_with(" s)"), "{output}");
     import.kill().and_then(|()| import.wait()).unwrap();
     feeding.join().unwrap();
 
@@ -200,7 +187,7 @@ fn inserted_keys_sort_after_imported_keys_and_versions_do_not_decrease() {
 
     let end = file("end", &[json!({ "pairs": 0, "index": 400 })]);
     let refused = node.call(&["import", &end, "--max-advance", "10"]).expect_code(4);
-    assert!(refused.stderr.contains("tokens would repeat"), "{refused:?}");
+    assert!(refused.stderr.contains("tokens may repeat"), "{refused:?}");
     let short = node.call(&["import", &end, "--max-advance", "0", "--json"]).expect_code(0);
     assert!(short.stderr.contains("tokens may repeat") && short.json()["log_behind"].is_u64(), "{short:?}");
     node.call(&["import", &end]).expect_code(0);

@@ -15,6 +15,10 @@ use flate2::read::MultiGzDecoder;
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 /// The length of the longest byte order mark, which is that of UTF-8.
 const BYTE_ORDER_MARK_BYTES_MAX: usize = 3;
+/// The length from which bytes that are all ASCII are no accident in UTF-16.
+const APPENDED_ASCII_BYTES: usize = 32;
+/// The bytes of decoded text that hold at least [`APPENDED_ASCII_BYTES`] of UTF-16.
+const UTF_16_TAIL_BYTES: usize = 2 * APPENDED_ASCII_BYTES;
 
 /// A reader of a file's text, after decompression and conversion to UTF-8, and without its byte order mark.
 pub(crate) type TextReader = Box<dyn BufRead + Send>;
@@ -34,7 +38,7 @@ pub(crate) fn decompress_and_decode(mut bytes: impl Read + Send + 'static) -> io
     let is_gzip = head == GZIP_MAGIC;
 
     let bytes = io::Cursor::new(head).chain(bytes);
-    if is_gzip { decode(MultiGzDecoder::new(bytes)) } else { decode(bytes) }
+    if is_gzip { decode(Gunzipped(MultiGzDecoder::new(bytes))) } else { decode(bytes) }
 }
 
 /// Drops the byte order mark of `bytes`, and converts them to UTF-8 if the mark is that of UTF-16.
@@ -50,7 +54,7 @@ fn decode(mut bytes: impl Read + Send + 'static) -> io::Result<TextReader> {
 
     // The decoder removes a second mark, which `iconv` leaves when it converts UTF-8 that has one.
     let text = DecodingReader::new(bytes, encoding.new_decoder_with_bom_removal());
-    Ok(Box::new(BufReader::new(Utf16Text(text))))
+    Ok(Box::new(BufReader::new(Utf16Text { text, tail: Vec::new() })))
 }
 
 /// Reads the first `length` bytes, or fewer if the input is shorter.
@@ -60,18 +64,61 @@ fn read_head(bytes: impl Read, length: usize) -> io::Result<Vec<u8>> {
     Ok(head)
 }
 
-/// A decoder of UTF-16 whose error for malformed text names the encoding.
-struct Utf16Text<R>(DecodingReader<R>);
+/// A decoder of gzip whose error for invalid data says what to do.
+struct Gunzipped<R>(MultiGzDecoder<R>);
+
+impl<R: Read> Read for Gunzipped<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).map_err(|error| match error.raw_os_error() {
+            Some(_) => error,
+            None => io::Error::other(
+                "its gzip data is cut short or invalid: use another copy, or pipe it through `gzip -dc` if it is padded with zeros",
+            ),
+        })
+    }
+}
+
+/// A decoder of UTF-16 whose error for malformed text names the encoding. It also refuses ASCII that was appended to the text.
+struct Utf16Text<R> {
+    text: DecodingReader<R>,
+    /// The end of the text that was read so far.
+    tail: Vec<u8>,
+}
 
 impl<R: BufRead> Read for Utf16Text<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer).map_err(|error| match MalformedError::wrapped_in(&error) {
+        let length = self.text.read(buffer).map_err(|error| match MalformedError::wrapped_in(&error) {
             Some(_) => {
                 io::Error::other("its UTF-16 has half of a character: correct it, or save the file again")
             }
             None => error,
-        })
+        })?;
+
+        self.tail.extend_from_slice(&buffer[length.saturating_sub(UTF_16_TAIL_BYTES)..length]);
+        self.tail.drain(..self.tail.len().saturating_sub(UTF_16_TAIL_BYTES));
+        if length == 0 && ends_like_ascii(&String::from_utf8_lossy(&self.tail)) {
+            return Err(io::Error::other(
+                "it is UTF-16, but ends as if ASCII was appended to it: save all of it as UTF-8; if its last characters are \
+                 right, add a line end",
+            ));
+        }
+        Ok(length)
     }
+}
+
+/// Returns whether the last characters of `text`, as bytes of UTF-16, are more likely a line of ASCII. Many Chinese characters
+/// consist of two such bytes too, so a few of them must also have a line's delimiter or its end.
+fn ends_like_ascii(text: &str) -> bool {
+    let is_text = |byte: &u8| byte.is_ascii_graphic() || b" \t\r\n".contains(byte);
+    let units = text.chars().rev().map_while(|char| u16::try_from(char).ok()).map(u16::to_be_bytes);
+    let units = Vec::from_iter(units.take_while(|unit| unit.iter().all(is_text)));
+    let Some(last) = units.first() else { return false };
+
+    // The letters of most scripts share their high byte.
+    let is_one_script = units.iter().all(|unit| unit[0] == last[0]);
+    let bytes = units.as_flattened();
+    let has_delimiter = bytes.iter().any(|byte| b"=,;:|\t".contains(byte));
+    !is_one_script && (has_delimiter || last.contains(&b'\n') || bytes.len() >= APPENDED_ASCII_BYTES)
 }
 
 #[cfg(test)]
@@ -88,6 +135,9 @@ mod tests {
             |bytes: Vec<u8>| io::read_to_string(decompress_and_decode(io::Cursor::new(bytes)).unwrap());
         assert_eq!(read(packed.repeat(2)).unwrap(), "one\none\n");
         assert!(read([&packed[..], b"text"].concat()).is_err());
+        assert!(
+            read([&packed[..], &[0; 512]].concat()).unwrap_err().to_string().contains("padded with zeros")
+        );
         packed.pop();
         assert!(read(packed).is_err());
     }

@@ -67,7 +67,9 @@ as complete: it holds everything written up to log index I, so before the comman
 An export is of one point in time, with its TTLs. That of a stopped node's data directory goes up to its last entry, which may \
 be behind the cluster's or not yet committed.
 
-The jobs of work queues follow the other pairs, under binary keys. With --prefix, only the queues whose names begin with it do.
+The map's internal keys follow the other pairs, under binary keys: the jobs of work queues, the types of typed maps, and what \
+Python keeps for Django, rate limits and `memoize`. With --prefix, only those whose names begin with it do. Locks are left out, and \
+so are the map's settings, such as its quota.
 
 A cluster is read from a read snapshot. If that expires and the pairs have changed, the export fails: run it again, or export a \
 backup.
@@ -139,7 +141,10 @@ impl ExportItem {
             ExportedItem::Pair { key, value, version, ttl, .. } => {
                 Self::of_pair(key, value, version, ttl, read_at)
             }
-            ExportedItem::LostKey(key) => Self::Lost(format!("the key \"{}\"", key.escape_ascii())),
+            ExportedItem::LostKey(key) => Self::Lost(match InternalSpace::exported_name_in(key) {
+                Some(name) => format!("the internal key \"{}\"", name.escape_ascii()),
+                None => format!("the key \"{}\"", key.escape_ascii()),
+            }),
             ExportedItem::LostJobs(queue) => {
                 Self::Lost(format!("jobs of the queue \"{}\"", queue.escape_ascii()))
             }
@@ -261,11 +266,13 @@ impl ExportSource {
             Self::Backup(file) => {
                 let now_ms =
                     read_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-                let queues = queues_under(prefix);
                 let read = file.for_each(now_ms, |pair, ttl| {
                     let is_listed =
                         pair.key.starts_with(prefix) && is_internal(pair.key) == is_internal(prefix);
-                    if !is_listed && !queues.iter().any(|queues| pair.key.starts_with(queues)) {
+                    if !is_listed
+                        && !InternalSpace::exported_name_in(pair.key)
+                            .is_some_and(|name| name.starts_with(prefix))
+                    {
                         return take(ExportItem::Skipped);
                     }
                     take(ExportItem::of_pair(pair.key, pair.value, pair.version, ttl, read_at))
@@ -273,9 +280,9 @@ impl ExportSource {
                 read.map_err(backup::to_failure)??
             }
             Self::Recovered(found) => {
-                let [queues, old_queues] = queues_under(prefix);
-                for prefix in [prefix, &queues, &old_queues] {
-                    let read = found.for_each(prefix, |item| take(ExportItem::of_recovered(item, read_at)));
+                for prefix in std::iter::once(Bytes::copy_from_slice(prefix)).chain(internal_prefixes(prefix))
+                {
+                    let read = found.for_each(&prefix, |item| take(ExportItem::of_recovered(item, read_at)));
                     read.map_err(super::restore::to_failure)??;
                 }
             }
@@ -290,8 +297,10 @@ async fn export_by_scan(
     prefix: &[u8],
     mut take: impl FnMut(ExportItem) -> Result<(), CliFailure>,
 ) -> Result<(), CliFailure> {
-    let [queues, old_queues] = queues_under(prefix).map(Keys::prefix);
-    let mut pages = clerk.pages(Scan::prefix(prefix), true).followed_by(queues).followed_by(old_queues);
+    let mut pages = clerk.pages(Scan::prefix(prefix), true);
+    for internal in internal_prefixes(prefix) {
+        pages = pages.followed_by(Keys::Prefix(internal));
+    }
     let mut after = None;
     loop {
         let (page, ttls) =
@@ -311,9 +320,9 @@ async fn export_by_scan(
     }
 }
 
-/// Returns the starts of the keys of the work queues whose names begin with `prefix`, in today's layout and in that of 0.9.0.
-fn queues_under(prefix: &[u8]) -> [Bytes; 2] {
-    [InternalSpace::Jobs, InternalSpace::OldQueues].map(|space| space.key(prefix))
+/// Returns the starts of the exported internal keys whose names begin with `prefix`.
+fn internal_prefixes(prefix: &[u8]) -> impl Iterator<Item = Bytes> {
+    InternalSpace::EXPORTED.iter().map(|space| space.key(prefix))
 }
 
 /// Returns the JSON lines for the pairs of `page`, of whose TTLs `left` is left by now.
@@ -358,7 +367,7 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
             }
             ExportItem::Skipped => {}
             ExportItem::Lost(keys) => {
-                // A range may concern both the pairs and the jobs.
+                // A range may concern both the pairs and the internal keys.
                 let note = format!("raftmap: damage may have left out {keys}");
                 if losses.insert(note.clone()) {
                     output::print_note(&note);

@@ -188,7 +188,7 @@ impl TransactionOverlay<'_> {
     ) -> StepResult<u64> {
         let (mut queue, id) = (self.queue_of_step(head)?, self.new_job_id(step));
         if queue.record.jobs() == 0 {
-            self.mark_as_used(&queue.keys, None)?;
+            self.mark_as_used(&queue.keys)?;
         }
 
         let (due, unix_ms) = (LogTime(self.now.0.saturating_add(delay_ms)), unix_ms.saturating_add(delay_ms));

@@ -90,7 +90,7 @@ impl TransactionOverlay<'_> {
         }
 
         let mut queue = self.open_queue(QueueKeys::of(name))?;
-        self.mark_as_used(&queue.keys, None)?;
+        self.mark_as_used(&queue.keys)?;
         let mut bytes = 0;
         for (step, key) in jobs.into_iter().enumerate() {
             let (job, value) =
@@ -134,7 +134,7 @@ impl StateMachine {
     /// Returns whether [`Request::ConvertJobs`](crate::kv::Request::ConvertJobs) has work left.
     pub(crate) fn has_old_jobs(&self) -> ReadResult<bool> {
         let can_store_records = self.limits.value_bytes as usize >= RECORD_BYTES_MAX;
-        if self.has_converted_jobs || self.pairs.internal_length == 0 || !can_store_records {
+        if self.has_converted_jobs || self.pairs.internal.all == 0 || !can_store_records {
             return Ok(false);
         }
         let space = InternalSpace::OldQueues.key(b"");

@@ -59,7 +59,7 @@ impl StateMachine {
         let mut map = self.without_sessions();
         map.applied.index = Index(state.index);
         map.pairs.length = state.pairs as usize;
-        map.pairs.internal_length = state.internal_pairs as usize;
+        map.pairs.internal.all = state.internal_pairs as usize;
         if let Some(layers) = &mut map.pairs.layers {
             layers.index = state.index;
         }
@@ -78,7 +78,7 @@ impl StateMachine {
             index: self.applied.index.0,
             deadline_ms,
             pairs: self.pairs.length as u64,
-            internal_pairs: self.pairs.internal_length as u64,
+            internal_pairs: self.pairs.internal.all as u64,
         })
     }
 

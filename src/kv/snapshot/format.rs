@@ -24,7 +24,7 @@
 //! | reply   | sequence 8, index of the entry that executed it 8, kind 1, two numbers of 8 each: `CachedReply` |
 //! | ttl     | expiry time 8, key; one record for each pair with a TTL                                  |
 //! | tables  | bytes of all keys and values 8; with the TTLs in tables: bytes of their keys 8;          |
-//! |         | if there are internal keys: their number 8                                               |
+//! |         | if there are internal keys: their number 8; if some are local: their number 8            |
 //!
 //! Pairs and TTLs are sorted by key, sessions by id, replies by sequence. Checksums are left to the enclosing file.
 //!
@@ -43,6 +43,7 @@ use smallvec::SmallVec;
 
 use crate::kv::cached_reply::CachedReply;
 use crate::kv::command::{LogTime, SessionId, SessionOwner};
+use crate::kv::internal::InternalCounts;
 use crate::kv::limits::Limits;
 use crate::kv::machine::StateMachine;
 use crate::kv::session::{ExecutedRequest, Session};
@@ -74,7 +75,7 @@ const SNAPSHOT_HEAD_RECORD_BYTES: usize = 64;
 /// The length in bytes of a TTL's body without the key.
 const TTL_RECORD_FIXED_BYTES: usize = 8;
 /// The maximum length in bytes of the tables record's body.
-const SNAPSHOT_TABLES_RECORD_BYTES_MAX: usize = 24;
+const SNAPSHOT_TABLES_RECORD_BYTES_MAX: usize = 32;
 /// The length in bytes of a pair's body without the key and the value.
 pub(in crate::kv) const PAIR_RECORD_FIXED_BYTES: usize = 12;
 /// The length in bytes of a session's body without the replies.
@@ -276,15 +277,14 @@ pub(in crate::kv) fn encode_ttl_record(out: &mut Vec<u8>, key: &[u8], expires_at
 
 /// Appends the record that stands in for pairs that are in tables. `data_bytes` is the total length of all keys and
 /// values. `ttl_key_bytes` is the total length of the keys with a TTL, if the TTLs are in tables too.
-/// `internal_pairs` is the number of internal keys.
 pub(in crate::kv) fn encode_snapshot_tables_record(
     out: &mut Vec<u8>,
     data_bytes: u64,
     ttl_key_bytes: u64,
-    internal_pairs: u64,
+    internal: InternalCounts,
 ) {
-    let internal_pairs = (internal_pairs > 0).then_some(internal_pairs);
-    let numbers = [data_bytes, ttl_key_bytes].into_iter().chain(internal_pairs);
+    let counts = [internal.all as u64, internal.local as u64].into_iter().take_while(|count| *count > 0);
+    let numbers = [data_bytes, ttl_key_bytes].into_iter().chain(counts);
     encode_record_header(out, SnapshotRecordKind::Tables, size_of::<u64>() * numbers.clone().count());
     for number in numbers {
         out.put_u64_le(number);

@@ -46,7 +46,7 @@ impl SnapshotWithoutPairs {
     }
 
     pub(crate) fn pair_count(&self) -> u64 {
-        self.map.len() as u64
+        self.map.exported_len()
     }
 
     pub(crate) fn ttl_count(&self) -> u64 {

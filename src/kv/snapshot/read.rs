@@ -54,6 +54,7 @@ use super::format::{
 };
 use super::outline::SnapshotWithoutPairs;
 use crate::kv::command::SessionId;
+use crate::kv::internal::InternalCounts;
 use crate::kv::machine::StateMachine;
 use crate::kv::session::Session;
 use crate::kv::store::builder::PairStoreBuilder;
@@ -136,8 +137,8 @@ pub struct SnapshotDecoder {
     /// The total length of all keys and values, as the *tables record* states it. A content that omits its pairs has
     /// that record in their place. `None` until the record is read, and for a content with pairs.
     data_bytes: Option<u64>,
-    /// The number of internal keys, if the tables record states it.
-    internal_length: Option<usize>,
+    /// The numbers of internal keys, if the tables record states them.
+    internal: Option<InternalCounts>,
     /// The item that the next bytes belong to.
     next: ExpectedSnapshotItem,
     /// The part of the next header or body received so far.
@@ -202,7 +203,7 @@ impl SnapshotDecoder {
             passes_ttls: false,
             omits_ttls: false,
             data_bytes: None,
-            internal_length: None,
+            internal: None,
             next: ExpectedSnapshotItem::Version,
             pending: Vec::new(),
             fed: 0,
@@ -347,13 +348,10 @@ impl SnapshotDecoder {
         let pairs = self.pairs.finish();
         let length = self.head.pairs as usize;
         let bytes = self.data_bytes.unwrap_or(pairs.bytes);
-        let internal_length = self.internal_length.unwrap_or(pairs.internal_length);
+        let internal = self.internal.unwrap_or(pairs.internal);
         let ttls = Arc::new(self.ttls);
 
-        Ok(StateMachine {
-            pairs: PairStore { ttls, length, internal_length, bytes, ..pairs },
-            ..self.machine
-        })
+        Ok(StateMachine { pairs: PairStore { ttls, length, internal, bytes, ..pairs }, ..self.machine })
     }
 
     /// Splits a chunk into items, and processes each item that the chunk completes.
@@ -556,8 +554,12 @@ impl SnapshotDecoder {
             self.ttls.count = self.head.ttls as usize;
         }
         if !body.is_empty() {
-            let count = body.u64().filter(|count| (1..=self.head.pairs).contains(count));
-            self.internal_length = Some(count.ok_or_else(|| self.damage_error("wrong sizes"))? as usize);
+            let mut count_up_to = |most| {
+                if body.is_empty() { Some(0) } else { body.u64().filter(|count| (1..=most).contains(count)) }
+            };
+            let counts = count_up_to(self.head.pairs).and_then(|all| Some((all, count_up_to(all)?)));
+            let (all, local) = counts.ok_or_else(|| self.damage_error("wrong sizes"))?;
+            self.internal = Some(InternalCounts { all: all as usize, local: local as usize });
         }
 
         // The keys with a TTL are among all keys, and so cannot be longer in total. `data_bytes` is `Some` here, so the

@@ -177,8 +177,8 @@ impl SnapshotImage {
         let mut start = vec![flags + self.machine.version];
         SnapshotHeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);
         let ttl_key_bytes = self.machine.keys_with_ttl_bytes();
-        let internal_pairs = self.machine.pairs.internal_length as u64;
-        encode_snapshot_tables_record(&mut start, self.machine.data_bytes(), ttl_key_bytes, internal_pairs);
+        let internal = self.machine.pairs.internal;
+        encode_snapshot_tables_record(&mut start, self.machine.data_bytes(), ttl_key_bytes, internal);
 
         // Only the sessions follow.
         self.machine.pairs.tree = PairTree::default();

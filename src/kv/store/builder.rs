@@ -11,7 +11,6 @@ use super::page::{LEAF_PAGE_BYTES_MAX, LeafPage};
 use super::pairs::PairStore;
 use super::separators;
 use super::tree::PairTree;
-use crate::kv::internal::is_internal;
 use crate::kv::snapshot::format::StoredPair;
 
 /// Bulk-loads pairs in ascending key order: fills pages one by one, then builds the tree over them.
@@ -58,7 +57,7 @@ impl PairStoreBuilder {
     /// to an LSM table instead.
     pub(in crate::kv) fn count_without_storing(&mut self, pair: StoredPair<'_>) {
         self.pairs.length += 1;
-        self.pairs.internal_length += usize::from(is_internal(pair.key));
+        self.pairs.internal.add(pair.key, 1);
         self.pairs.bytes += (pair.key.len() + pair.value.len()) as u64;
 
         self.last_key.clear();

@@ -24,7 +24,7 @@ use crate::codec::octets;
 use crate::kv::command::Reply;
 use crate::kv::command_ref::{CommandRef, MapCommandKind};
 use crate::kv::disposable::Rank;
-use crate::kv::internal::is_internal;
+use crate::kv::internal::InternalCounts;
 use crate::kv::layers::{FoundPair, ReadResult, StorageLayers};
 use crate::kv::limits::Limits;
 use crate::kv::overdue::HiddenKeys;
@@ -53,7 +53,7 @@ pub(in crate::kv) struct PairStore {
     /// The number of pairs, in all layers.
     pub(in crate::kv) length: usize,
     /// How many of those pairs are [internal](crate::kv::internal).
-    pub(in crate::kv) internal_length: usize,
+    pub(in crate::kv) internal: InternalCounts,
     /// The total length of all keys and values, in all layers.
     pub(in crate::kv) bytes: u64,
     /// The TTLs. Only a key that exists has a TTL.
@@ -194,7 +194,7 @@ impl PairStore {
             None => {
                 self.bytes += pair.key.len() as u64;
                 self.length += 1;
-                self.internal_length += usize::from(is_internal(pair.key));
+                self.internal.add(pair.key, 1);
             }
         }
 
@@ -288,7 +288,7 @@ impl PairStore {
     pub(in crate::kv) fn remove_existing_pair(&mut self, key: &[u8], length: usize, may_be_in_tree: bool) {
         self.bytes -= (key.len() + length) as u64;
         self.length -= 1;
-        self.internal_length = self.internal_length.saturating_sub(is_internal(key).into());
+        self.internal.add(key, -1);
 
         // With layers, a pair in memory may be in the *frozen* tree instead: the previous tree, which is being written
         // to a table and never changes.

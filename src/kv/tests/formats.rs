@@ -232,16 +232,7 @@ fn actions_match_their_golden_bytes() {
     for (ending, hex) in endings.into_iter().zip(["00", "0100", "010108", "02", "03", "04", "05", "06"]) {
         check(Action::End { job: 7, ending, unix_ms: 2 }, &format!("06 07 {hex} 02"));
     }
-    let (source, position, is_forced, delay_ms) = (1, 2, true, Some(3));
-    let import = JobImport {
-        source,
-        position,
-        is_forced,
-        delay_ms,
-        priority: 4,
-        attempts: 5,
-        unix_ms: 6,
-        reason_bytes: 1,
-    };
-    check(Action::Import(import), "07 01 02 01 0103 04 05 06 01");
+    let (is_forced, delay_ms) = (true, Some(3));
+    let import = JobImport { is_forced, delay_ms, priority: 4, attempts: 5, unix_ms: 6, reason_bytes: 1 };
+    check(Action::Import(import), "07 01 0103 04 05 06 01");
 }

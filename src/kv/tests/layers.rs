@@ -459,7 +459,8 @@ fn keys_by_pages(map: &StateMachine, wanted: fn(Scan) -> SelectTarget, limit: u3
 #[test]
 fn pages_counts_and_clears_jump_over_internal_keys_in_memory_and_in_tables() {
     let visible = [&b"a"[..], b"\xff\xffr", b"\xff\xffs", b"\xff\xff\xff"].map(Bytes::from_static);
-    let internal = [b"a", b"b"].map(|name| InternalSpace::TypedMaps.key(name));
+    let internal = [InternalSpace::TypedMaps, InternalSpace::Python, InternalSpace::Imports]
+        .map(|space| space.key(b"a"));
     for has_tables in [false, true] {
         let mut layered = LayeredMap::new(Limits::default(), 0);
         layered.commit(visible.iter().chain(&internal).fold(Transaction::new(), |all, key| all.put(key, "")));
@@ -470,6 +471,7 @@ fn pages_counts_and_clears_jump_over_internal_keys_in_memory_and_in_tables() {
             layered.map = restore_in_chunks(&snapshot_bytes(&layered.map.snapshot_image()), 7).unwrap();
         }
         assert_eq!((layered.map.len(), layered.map.digest().unwrap()), (4, in_memory));
+        assert_eq!(layered.map.exported_len(), 6);
 
         for limit in 1..=5 {
             assert_eq!(keys_by_pages(&layered.map, SelectTarget::Page, limit), visible);
@@ -480,9 +482,10 @@ fn pages_counts_and_clears_jump_over_internal_keys_in_memory_and_in_tables() {
 
         layered.commit(Transaction::new().clear(Keys::all()));
         layered.commit(Transaction::new().put(InternalSpace::TypedMaps.key(b"c"), "").clear(Keys::all()));
-        assert_eq!((layered.map.len(), layered.map.len_with_internal()), (0, 3));
+        assert_eq!((layered.map.len(), layered.map.len_with_internal()), (0, 4));
         layered.commit(Transaction::new().clear(Keys::prefix(INTERNAL_PREFIX)).put("a", ""));
         assert_eq!((layered.map.len(), layered.map.len_with_internal()), (1, 1));
+        assert_eq!(layered.map.exported_len(), 1);
     }
 }
 
@@ -499,5 +502,6 @@ fn an_internal_contender_and_the_tables_record_that_counts_it_match_their_golden
     layered.restart();
     let content: Vec<u8> =
         layered.map.snapshot_image().into_chunks_without_pairs().flat_map(Result::unwrap).collect();
-    assert_eq!(content[78..107], *b"\x05\x18\0\0\0\x15\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0");
+    let record = b"\x05\x20\0\0\0\x15\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0";
+    assert_eq!(content[78..115], *record);
 }

@@ -66,20 +66,10 @@ fn add_random_step(steps: Transaction, rng: &mut SplitMix64, model: &Model) -> T
             steps.perform(Action::Push { delay_ms, priority, unix_ms: 1 }, head, value)
         }
         12 if model.property.jobs.len() < 12 => {
-            let (source, position, is_forced) =
-                (rng.below(2), rng.below(model.index / 20 + 2), rng.below(2) == 0);
+            let is_forced = rng.below(2) == 0;
             let delay_ms = (rng.below(4) > 0).then_some(delay_ms);
             let reason_bytes = value.len() as u16 / 2;
-            let import = JobImport {
-                source,
-                position,
-                is_forced,
-                delay_ms,
-                priority,
-                attempts: 1,
-                unix_ms: 1,
-                reason_bytes,
-            };
+            let import = JobImport { is_forced, delay_ms, priority, attempts: 1, unix_ms: 1, reason_bytes };
             steps.perform(Action::Import(import), head, value)
         }
         13..17

@@ -144,7 +144,7 @@ impl Replica {
             fsync_p50_us,
             fsync_p99_us,
             syncs: self.log_stats.syncs.count(),
-            pairs: self.map.len() as u64,
+            pairs: self.map.exported_len(),
             sessions: self.map.sessions_len() as u64,
             no_space: self.is_disk_full(),
         }

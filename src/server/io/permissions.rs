@@ -69,7 +69,7 @@ impl ClientPermissions {
             {
                 Err(Refusal::NotAllowed)
             }
-            RequestBody::Turn(_) if is_read_only => Err(permission_denied(&[], true, KeyAccess::Write)),
+            RequestBody::Turn(_) if is_read_only => Err(permission_denied(&[], &[], true, KeyAccess::Write)),
             _ => self.check(request_body),
         }
     }
@@ -276,22 +276,22 @@ impl KeyPermissionChecker<'_> {
     }
 
     fn check_key(self, key: &[u8], access: KeyAccess) -> Result<(), Refusal> {
-        let key = key_for_rights(key);
-        if self.has_permitted_prefix(access, |prefix| key.starts_with(prefix)) {
+        let name = key_for_rights(key);
+        if self.has_permitted_prefix(access, |prefix| name.starts_with(prefix)) {
             return Ok(());
         }
-        Err(permission_denied(&key, false, access))
+        Err(permission_denied(key, &name, false, access))
     }
 
     /// Checks that all of `keys` lie within one permitted prefix. A range is refused as a whole and never filtered,
     /// because a partial result would pass for a complete one.
     fn check_range(self, keys: &Keys, access: KeyAccess) -> Result<(), Refusal> {
         let named = keys.range_for_rights();
-        let keys = named.as_ref().unwrap_or(keys);
-        if self.has_permitted_prefix(access, |prefix| keys.is_within_prefix(prefix)) {
+        let named = named.as_ref().unwrap_or(keys);
+        if self.has_permitted_prefix(access, |prefix| named.is_within_prefix(prefix)) {
             return Ok(());
         }
-        Err(permission_denied(keys.start_key(), true, access))
+        Err(permission_denied(keys.start_key(), named.start_key(), true, access))
     }
 
     /// Returns whether `covers` accepts any of the prefixes for which the client has this access.
@@ -303,8 +303,11 @@ impl KeyPermissionChecker<'_> {
     }
 }
 
-/// Returns the refusal for a key, or for the range that starts at the key. An overlong key is cut off.
-fn permission_denied(key: &[u8], is_range: bool, access: KeyAccess) -> Refusal {
+/// Returns the refusal for `key`, or for the range that starts at it. The refusal shows the key's `name`, or its queue's prefix. An
+/// overlong one is cut off.
+fn permission_denied(key: &[u8], name: &[u8], is_range: bool, access: KeyAccess) -> Refusal {
+    let of_queue = crate::kv::QueueKeys::parse(key).map(|(queue, _)| [queue.name(), b"/"].concat());
+    let key = of_queue.as_deref().unwrap_or(name);
     let key = Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX as usize)]);
     Refusal::PermissionDenied { key, is_range, is_write: access == KeyAccess::Write }
 }
@@ -319,6 +322,13 @@ mod tests {
     use crate::wire::members::JoinerWantedRole;
 
     const REMOVED: NodeId = NodeId(7);
+
+    #[test]
+    fn the_refusal_of_a_queue_names_its_prefix() {
+        let key = crate::kv::QueueKeys::of(b"mail").record(7);
+        let refusal = permission_denied(&key, &key_for_rights(&key), false, KeyAccess::Read);
+        assert!(matches!(&refusal, Refusal::PermissionDenied { key, .. } if key == "mail/"), "{refusal:?}");
+    }
 
     #[test]
     fn an_ordinary_client_may_not_change_members_revoke_keys_or_set_the_quota() {

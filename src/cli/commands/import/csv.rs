@@ -44,6 +44,10 @@ const LINES_ABOVE_CSV_HEADER_MAX: usize = 10;
 /// not left out unless the user names the columns to import.
 const UNIGNORABLE_CSV_COLUMN_PREFIXES: [&str; 5] = ["ttl", "expir", "lease", "timeout", "base64"];
 
+/// What is said of a row that begins with `#`.
+const COMMENT_ADVICE: &str =
+    "looks like a comment, which a table cannot have: remove all comments, as `grep -v '^#'` does";
+
 /// What the user says about a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 #[group(skip)]
@@ -305,7 +309,12 @@ impl CsvColumns {
         let key = position(&layout.key_column, 0)?;
         let value = position(&layout.value_column, 1)?;
 
-        // Unless the user has chosen columns, a third cell is probably part of a value that lacks its quotes.
+        if !layout.has_chosen_column() && !row.cells.iter().skip(2).all(CsvCell::is_blank) {
+            return Err("has more than two cells: pass --key-column 1 --value-column 2 to leave the others out; if they are \
+                        part of the value, put that in double quotes"
+                .into());
+        }
+
         let count = if layout.has_chosen_column() { row.cells.len() } else { 2 };
         Ok(Self { key, value, ttl: None, count, count_min: count, is_aligned: false })
     }
@@ -340,7 +349,8 @@ impl CsvColumns {
         }
 
         let key = cells.get(self.key).ok_or("has no key")?;
-        let value = cells.get(self.value).ok_or("has no value")?;
+        let is_comment = cells.first().is_some_and(|cell| cell.text.starts_with('#'));
+        let value = cells.get(self.value).ok_or(if is_comment { COMMENT_ADVICE } else { "has no value" })?;
         if cells.len() < self.count_min {
             return Err(format!(
                 "has {} cells, and the table {}: add the missing ones",
@@ -461,6 +471,9 @@ pub(super) fn read_csv_pairs(
     let read = input.by_ref().take(FORMAT_DETECTION_BYTES).read_to_end(&mut head);
     read.map_err(|error| format!("cannot be read: {error}"))?;
     let text = String::from_utf8_lossy(&head);
+    if layout.no_header && !is_format_named && text.trim_start().starts_with('#') {
+        return Err(format!("its first row {COMMENT_ADVICE}; if it is a pair, pass --format csv"));
+    }
     let CsvDialect { delimiter, is_padded, is_aligned } = layout.dialect(&text)?;
 
     // Read the rows from the start, with the head put back in front of the input.
@@ -530,5 +543,5 @@ pub(super) fn read_csv_pairs(
     }
 
     doubtful.add_notes(&mut notes);
-    Ok(ImportFileSummary { lines: rows.line_count(), index: 0, notes })
+    Ok(ImportFileSummary { index: 0, notes })
 }

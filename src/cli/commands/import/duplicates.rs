@@ -1,8 +1,8 @@
 //! Finds the keys that an imported file sets more than once.
 //!
-//! What a repeated key means depends on the format. In `.env` and Java properties files the last value wins, so the
-//! earlier lines are skipped, with a warning. In a table or a JSON document nothing says which value counts, so two
-//! different values are an error. JSON lines are not checked.
+//! What a repeated key means depends on the format. In `.env`, Java properties and JSON lines the last value wins, so
+//! the earlier lines are skipped, with a warning. In a table or a JSON document nothing says which value counts, so two
+//! different values are an error.
 //!
 //! The check runs while the file is validated. The file may be larger than memory, so the check keeps only hashes, and
 //! those of a bounded number of keys. Further keys are *spilled*: their hashes are spread over temporary files, each of
@@ -48,8 +48,9 @@ impl DuplicateKeyDetector {
     pub(super) fn check(&mut self, format: ImportFormat, pair: &ImportedPair) -> Result<(), String> {
         let last_wins = match format {
             // JSON lines are a sequence of puts: files of them may be joined.
-            ImportFormat::Jsonl => return Ok(()),
-            ImportFormat::Env | ImportFormat::GuessedEnv | ImportFormat::Properties => true,
+            ImportFormat::Jsonl | ImportFormat::Env | ImportFormat::GuessedEnv | ImportFormat::Properties => {
+                true
+            }
             ImportFormat::Csv
             | ImportFormat::Json
             | ImportFormat::Etcd

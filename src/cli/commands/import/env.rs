@@ -95,7 +95,7 @@ pub(super) fn read_dotenv_pairs(
         sink(ImportedPair { line, key, value: value.into(), ttl: None, until: None, version: 0 })?;
     }
 
-    Ok(ImportFileSummary { lines: lines.line_count(), index: 0, notes: Vec::new() })
+    Ok(ImportFileSummary::default())
 }
 
 /// Returns the quote with which the value `written` begins, if any.

@@ -1,32 +1,23 @@
 //! Imports the jobs of an export.
 //!
 //! An export has a queue's keys as they are stored. They are not copied, because they depend on their map's clock and leases. Each
-//! job is instead added by a step of its own, in the order of the file, and the map refuses one that it may have run (`kv/jobs`).
-//!
-//! The map recognises a repeated import by the *source*: the hash of all of a queue's lines. So the jobs wait in a temporary file until
-//! the input has ended, and `--from-line` does not apply to them.
+//! job is instead added by a step of its own, in the order of the file. The map refuses a queue's first job if the
+//! queue has had others (`kv/jobs`). From then on the queue's [bookmark](super::bookmarks) says which jobs it has got.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Seek, Write};
 use std::time::{Duration, SystemTime};
 
 use raftmap::errors::{AbortReason, Aborted};
-use raftmap::lines::pairs::{ImportedPair, pair_to_json};
+use raftmap::lines::pairs::ImportedPair;
 use raftmap::results::Bytes;
 use raftmap::settings::Limits;
 use raftmap::{
-    Action, Clerk, DEFAULT_PRIORITY, Error, JobImport, JobRecord, JobState, OldQueuePart, QueueKeys,
-    QueuePart, Transacted, Transaction,
+    Action, DEFAULT_PRIORITY, Error, JobImport, JobRecord, JobState, OldQueuePart, QueueKeys, QueuePart,
+    Transaction,
 };
 
-use super::ImportCounts;
-use super::batches::{BatchFailure, IfPresent, PairError};
-use super::formats::{ImportFormat, ImportOptions};
-use super::spool::spool_error;
-
-/// The shortest TTL that a line can have.
-const MILLISECOND: Duration = Duration::from_millis(1);
+use super::Import;
+use super::batches::{BatchFailure, IfPresent, PairError, in_transactions};
 
 /// The values of `--jobs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -41,6 +32,8 @@ pub(super) enum JobChoice {
 pub(super) struct ImportedJob {
     /// The line of its value.
     line: usize,
+    /// Its number among the jobs of its queue, from 1.
+    number: u64,
     queue: QueueKeys,
     import: JobImport,
     reason: Bytes,
@@ -52,8 +45,8 @@ pub(super) struct ImportedJob {
 /// Puts jobs together from the pairs of a file. The pairs that describe a job precede its value.
 #[derive(Default)]
 pub(super) struct JobReader {
-    /// The hash of each queue's lines, and the number of its jobs so far.
-    progress: BTreeMap<QueueKeys, ([u8; 32], u64)>,
+    /// The number of each queue's jobs so far.
+    counts: BTreeMap<QueueKeys, u64>,
     /// The last record, with its key.
     record: Option<(Vec<u8>, JobRecord)>,
     /// The attempts of the jobs of release 0.9.0, by queue and id.
@@ -68,62 +61,6 @@ pub(super) fn queue_with_key(key: &[u8]) -> Option<QueueKeys> {
     QueueKeys::parse(key).map(|(queue, _)| queue).or_else(old)
 }
 
-/// Keeps the lines of all queues until the input has ended.
-#[derive(Default)]
-pub(super) struct JobSpool {
-    /// The lines, and the number of the first in the input.
-    file: Option<(BufWriter<File>, usize)>,
-    reader: JobReader,
-}
-
-impl JobSpool {
-    /// Keeps `pair`, which belongs to `queue`.
-    pub(super) fn add(&mut self, queue: QueueKeys, pair: &ImportedPair) -> io::Result<()> {
-        let (hash, _) = self.reader.progress.entry(queue).or_default();
-        let numbers = [pair.version, pair.key.len() as u64].map(u64::to_be_bytes);
-        *hash = blake3::hash(&[&hash[..], numbers.as_flattened(), &pair.key, &pair.value].concat()).into();
-
-        let (file, _) = match &mut self.file {
-            Some(file) => file,
-            none => none.insert((BufWriter::new(tempfile::tempfile().map_err(spool_error)?), pair.line)),
-        };
-        let now = SystemTime::now();
-        writeln!(
-            file,
-            "{}",
-            pair_to_json(
-                &pair.key,
-                &pair.value,
-                pair.version,
-                pair.ttl_at(now).map(|left| left.max(MILLISECOND)),
-                now
-            )
-        )
-        .map_err(spool_error)
-    }
-
-    /// Passes each job to `take`.
-    pub(super) fn replay(
-        mut self,
-        mut take: impl FnMut(ImportedJob) -> Result<(), String>,
-    ) -> Result<(), String> {
-        let Some((file, first_line)) = self.file else { return Ok(()) };
-        let rewound =
-            file.into_inner().map_err(io::Error::from).and_then(|mut file| file.rewind().map(|()| file));
-        let lines = BufReader::new(rewound.map_err(|error| spool_error(error).to_string())?);
-        let read = ImportFormat::Jsonl.read(
-            lines,
-            &ImportOptions { partial: true, empty_values: true, ..ImportOptions::default() },
-            &mut |pair| {
-                self.reader
-                    .read(&ImportedPair { line: first_line + pair.line - 1, ..pair })?
-                    .map_or(Ok(()), &mut take)
-            },
-        );
-        read.map(drop)
-    }
-}
-
 impl JobReader {
     /// Reads the next pair of the file, and returns the job whose value that is.
     pub(super) fn read(&mut self, pair: &ImportedPair) -> Result<Option<ImportedJob>, String> {
@@ -131,8 +68,8 @@ impl JobReader {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let Some(record) = self.record_of_value(&queue, pair, now)? else { return Ok(None) };
 
-        let (hash, position) = self.progress.entry(queue.clone()).or_default();
-        *position += 1;
+        let number = self.counts.entry(queue.clone()).or_default();
+        *number += 1;
 
         let delay_ms = match record.state {
             JobState::Failed => None,
@@ -140,18 +77,10 @@ impl JobReader {
             JobState::Due | JobState::Running => Some(0),
         };
         let JobRecord { priority, attempts, unix_ms, reason, .. } = record;
-        let import = JobImport {
-            source: hash.first_chunk().copied().map_or(0, u64::from_be_bytes),
-            position: *position,
-            is_forced: false,
-            delay_ms,
-            priority,
-            attempts,
-            unix_ms,
-            reason_bytes: 0,
-        };
+        let import = JobImport { is_forced: false, delay_ms, priority, attempts, unix_ms, reason_bytes: 0 };
         Ok(Some(ImportedJob {
             line: pair.line,
+            number: *number,
             queue,
             import,
             reason,
@@ -217,10 +146,6 @@ impl JobReader {
 }
 
 impl ImportedJob {
-    pub(super) fn bytes(&self) -> usize {
-        self.queue.head.len() + self.reason.len() + self.value.len()
-    }
-
     /// Adds this job's step to `transaction`. A value that nearly fills `limits` leaves no room for the reason.
     pub(super) fn add_to(&self, transaction: Transaction, is_forced: bool, limits: &Limits) -> Transaction {
         let fits = limits.check_value((self.reason.len() + self.value.len()) as u64).is_ok();
@@ -231,57 +156,51 @@ impl ImportedJob {
     }
 }
 
-/// Adds `jobs` in their order, and adds the outcomes to `done`.
-pub(super) async fn put_jobs(
-    clerk: &Clerk,
-    jobs: &[ImportedJob],
-    choice: Option<JobChoice>,
-    if_present: IfPresent,
-    done: &mut ImportCounts,
-) -> Result<(), BatchFailure> {
-    if choice == Some(JobChoice::Skip) {
-        done.jobs_left_out += jobs.len() as u64;
-        return Ok(());
+impl Import<'_> {
+    /// Adds `jobs` in their order, and counts their outcomes.
+    pub(super) async fn put_jobs(&mut self, jobs: &[ImportedJob]) -> Result<(), BatchFailure> {
+        if self.args.jobs == Some(JobChoice::Skip) {
+            self.done.jobs_left_out += jobs.len() as u64;
+            return Ok(());
+        }
+        for jobs in jobs.chunk_by(|one, next| one.queue == next.queue) {
+            in_transactions(jobs, async |jobs| self.put_jobs_at_once(jobs).await).await?;
+        }
+        Ok(())
     }
 
-    for mut rest in jobs.chunk_by(|one, next| one.queue == next.queue) {
-        // These flags are for a map with a past, and no map knows which queues it used before its upgrade.
-        if choice.is_none() && if_present != IfPresent::RefuseOldCopy && rest[0].is_old {
-            done.jobs_left_out += rest.len() as u64;
-            continue;
+    /// Adds some `jobs` of one queue in one transaction. Returns false if another import has come in between.
+    async fn put_jobs_at_once(&mut self, jobs: &[ImportedJob]) -> Result<bool, BatchFailure> {
+        let (first, last) = (&jobs[0], &jobs[jobs.len() - 1]);
+        let (failure, part) = (BatchFailure::of_call(first.line), Some(first.queue.clone()));
+        let bookmark = self.bookmarks.read(&self.clerk, &self.limits, &part).await.map_err(&failure)?;
+        let (known, new) = jobs.split_at(jobs.partition_point(|job| job.number <= bookmark.passed));
+
+        let needs_unused_queue = bookmark.passed == 0 && self.args.jobs.is_none();
+        // No map knows which queues it used before its upgrade, and the flags for existing keys show that it has a past.
+        let has_no_flag = self.args.if_present() == IfPresent::RefuseOldCopy;
+        let is_new_map = self.is_map_younger && has_no_flag;
+        let mut may_have_run = needs_unused_queue && first.is_old && !is_new_map;
+        if !may_have_run && !new.is_empty() {
+            let steps = new.iter().enumerate().fold(Transaction::new(), |steps, (at, job)| {
+                job.add_to(steps, at > 0 || !needs_unused_queue, &self.limits)
+            });
+            match self.commit(bookmark.moved_with(steps, last.number)).await {
+                Ok(true) => self.done.jobs_added += new.len() as u64,
+                Ok(false) => return Ok(false),
+                Err(Error::Undone(Aborted { why: AbortReason::QueueUsed, .. })) => may_have_run = true,
+                Err(error) => return Err(failure(error)),
+            }
         }
 
-        let failure = |job: &ImportedJob, error| BatchFailure { line: job.line, error };
-        let limits = clerk.limits().await.map_err(|error| failure(&rest[0], PairError::Call(error)))?;
-        while let Some(first) = rest.first() {
-            // Halve the jobs until they fit one transaction.
-            let steps = |jobs: &[ImportedJob]| {
-                jobs.iter()
-                    .fold(Transaction::new(), |steps, job| job.add_to(steps, choice.is_some(), &limits))
-            };
-            let mut count = rest.len();
-            while count > 1 && steps(&rest[..count]).check(&limits).is_err() {
-                count /= 2;
-            }
-
-            match clerk.with_whole_keys().commit(steps(&rest[..count])).await {
-                Ok(Transacted::Done { number, .. }) => {
-                    done.jobs_added += number.unsigned_abs();
-                    done.jobs_known += (count as u64).saturating_sub(number.unsigned_abs());
-                }
-                Err(Error::Undone(Aborted { why: AbortReason::QueueUsed, .. }))
-                    if if_present == IfPresent::RefuseOldCopy =>
-                {
-                    return Err(failure(first, PairError::QueueUsed(first.queue.name().into())));
-                }
-                Ok(Transacted::Unmet { .. })
-                | Err(Error::Undone(Aborted { why: AbortReason::QueueUsed, .. })) => {
-                    done.jobs_left_out += count as u64
-                }
-                Err(error) => return Err(failure(first, PairError::Call(error))),
-            }
-            rest = &rest[count..];
+        if may_have_run && has_no_flag {
+            return Err(BatchFailure {
+                line: first.line,
+                error: PairError::QueueUsed(first.queue.name().into()),
+            });
         }
+        self.done.jobs_left_out += if may_have_run { new.len() as u64 } else { 0 };
+        self.done.jobs_known += known.len() as u64;
+        Ok(true)
     }
-    Ok(())
 }

@@ -18,13 +18,15 @@
 
 use std::cell::Cell;
 use std::fmt;
-use std::io::{BufRead, BufReader};
+use std::io::{self, BufRead, BufReader};
 
+use encoding_rs_rw::{DecodingReader, MalformedError};
 use raftmap::lines::pairs::{ForeignExportDecoder, ForeignPair, ImportedPair};
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::formats::{ImportFormat, ImportOptions, LimitedReader, PairSink};
+use super::text::not_utf8_message;
 
 /// A serde visitor for the whole document, and also for the list `kvs` inside etcd's export.
 struct JsonPairReader<'a, 'b> {
@@ -43,14 +45,15 @@ struct JsonPairReader<'a, 'b> {
     sink_error: Option<String>,
 }
 
-/// Reads a JSON document in `format` from `input`, and passes each pair to `sink`. Returns the number of pairs.
+/// Reads a JSON document in `format` from `input`, and passes each pair to `sink`.
 pub(super) fn read_json_pairs(
     format: ImportFormat,
     input: impl BufRead,
     options: &ImportOptions,
     sink: PairSink<'_>,
-) -> Result<usize, String> {
+) -> Result<(), String> {
     let read = Cell::new(0);
+    let input = DecodingReader::new(input, encoding_rs::UTF_8.new_decoder_without_bom_handling());
     let mut input = BufReader::new(LimitedReader { input, read: &read });
     let mut document = serde_json::Deserializer::from_reader(&mut input);
     let mut reader = JsonPairReader {
@@ -83,12 +86,21 @@ pub(super) fn read_json_pairs(
 
     // `end` fails if anything but white space follows the document.
     match ended.and_then(|()| document.end()) {
-        Ok(()) => options.reject_keys_only_export(reader.export.is_keys_only_export()).map(|()| reader.pairs),
+        Ok(()) => options.reject_keys_only_export(reader.export.is_keys_only_export()),
         // The parser has taken the first slash of a comment.
         Err(error) if error.is_syntax() && matches!(input.fill_buf(), Ok([b'/' | b'*', ..])) => Err(format!(
             "line {}: has a comment, and import reads a JSON object without comments: remove them all",
             error.line()
         )),
+        Err(error) if error.is_io() => {
+            let (line, error) = (error.line().max(1), io::Error::from(error));
+            Err(MalformedError::wrapped_in(&error).map_or(format!("line {line}: {error}"), |_| not_utf8_message(line)))
+        }
+        Err(error) if error.is_data() && format == ImportFormat::GuessedList && reader.pairs == 0 => {
+            Err("is a list, and no export of etcd or Consul: convert it to one object whose members are the pairs, as \
+                 `jq 'map({(.name): .role}) | add'` does with the fields `name` and `role`"
+                .into())
+        }
         Err(error) => Err(reader.sink_error.unwrap_or_else(|| format!("as {name}: {error}"))),
     }
 }

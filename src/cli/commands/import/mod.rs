@@ -1,24 +1,16 @@
 //! `raftmap import`: puts the pairs of a file into a running map.
 //!
 //! 1. Detect the file's format (`formats`), and read the whole file once to validate it (`validate`), so that an
-//!    invalid file changes nothing. Only an export that arrives through a pipe skips this pass.
-//! 2. Read the file again on a thread of its own, which collects the pairs in batches.
-//! 3. Write one batch after another, and the pairs within a batch concurrently (`batches`). Any jobs follow in their order (`jobs`).
-//! 4. Advance this cluster's log to the log index of the exporting cluster, by writing entries that change nothing
-//!    (`versions`).
+//!    invalid file changes nothing.
+//! 2. Advance this cluster's log to the log index of the exporting cluster, so that no version repeats (`versions`).
+//! 3. Read the file again on a thread of its own, which collects the pairs and the jobs in batches.
+//! 4. Write one batch after another (`batches`, `jobs`).
 //!
-//! The last step is needed because three kinds of numbers are log indexes, and must not repeat after an import:
-//!
-//! - The *version* of a key, which is the index of its last change.
-//! - The *fencing token* of a lock, which must be higher than that of every earlier holder.
-//! - The suffix of an *inserted key*: a key that the transaction step `insert` has made from a prefix and its own
-//!   index. A later `insert` at the same index would overwrite that key, so the log is advanced even before a batch
-//!   with such keys is written.
-//!
-//! An import is not atomic. If it fails or is interrupted after some pairs are written, it exits with code 3, and names
-//! the line from which `--from-line` can resume. In a JSON document, a "line" is the number of a pair.
+//! An import is not atomic. But each of its transactions also stores how far the file has come (`bookmarks`), so the same
+//! command goes on where an earlier one has ended. In a JSON document, a "line" is the number of a pair.
 
 mod batches;
+mod bookmarks;
 mod csv;
 mod duplicates;
 mod env;
@@ -32,19 +24,20 @@ mod text;
 mod validate;
 mod versions;
 
-use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use raftmap::Clerk;
 use raftmap::lines::pairs::ImportedPair;
+use raftmap::settings::Limits;
+use raftmap::{Clerk, InternalSpace};
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
-use self::batches::{BatchFailure, IfPresent, PairError, find_cluster_change, put_batch};
-use self::formats::{ImportFileSummary, ImportFormat, ImportOptions};
-use self::jobs::{ImportedJob, JobChoice, JobSpool, put_jobs};
-use self::versions::{LogIndexAdvancer, inserted_key_version};
+use self::batches::{BatchFailure, IfPresent, NumberedPair, PairError, find_cluster_change};
+use self::bookmarks::Bookmarks;
+use self::formats::{ImportFormat, ImportOptions};
+use self::jobs::{ImportedJob, JobChoice, JobReader};
+use self::validate::ValidFile;
 use crate::cli::args::files::TextReader;
 use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::commands::calls::exit_after_effect;
@@ -54,38 +47,44 @@ use crate::cli::terminal::progress::{StatusLine, ThrottledProgressPrinter};
 use crate::cli::terminal::signals;
 
 /// The most pairs in a batch.
-const IMPORT_BATCH_PAIRS_MAX: usize = 256;
+const IMPORT_BATCH_PAIRS_MAX: usize = 500;
 /// The total size of keys and values at which a batch is full, in bytes.
 const IMPORT_BATCH_BYTES: usize = 4 << 20;
 
+/// What to do about an import that has ended early.
+const REPEAT_ADVICE: &str = "an import of the same file goes on from there";
+
 const IMPORT_HELP: &str = "\
-FILE is the output of `raftmap export` or `raftmap scan --json-lines`, or one of the other formats, optionally gzipped. The whole file is validated before the first put, so a file with an error, or with a \
-pair above the map's limits, changes nothing. A piped export, or piped JSON lines with --partial, are imported as they arrive; any other pipe \
-goes through a temporary file. If the pipe breaks, repeat the import.
+FILE is the output of `raftmap export` or `raftmap scan --json-lines`, or one of the other formats, optionally gzipped. The whole \
+file is validated before the first put, so a file with an error, or with a pair above the map's limits, changes nothing. A pipe \
+goes through a temporary file in TMPDIR.
 
 An export or a scan is refused if one of its keys has another value in the map, which may be newer. Say with --if-absent or \
 --overwrite which value counts. The other formats overwrite existing keys, as `raftmap put` does. A key expires at its \
 until_ms by this machine's clock, and is left out if that time has passed. Without until_ms, for_ms counts from the import.
 
+The map remembers how far each of the last 1,000 files has come, by its content. So after an interruption, run the same command \
+again, and it goes on. It stores no pair a second time, except to renew a for_ms that is not from an export. If such a pair has \
+been changed or deleted since, it stays so, and the exit code is 1. --if-absent and --overwrite go through all pairs again.
+
 Keys created by `insert`, and fencing tokens, contain log indexes. The import therefore advances this cluster's log past the \
-exporting cluster's, with no-op entries. If that would take more entries than --max-advance allows, the import is refused; a \
-piped export may fail only at its end, when its keys are already stored. --max-advance 0 imports without advancing, \
-for data that relies on neither. With --json, the field `log_behind` then has the distance that is left.
+exporting cluster's, with no-op entries. If that would take more entries than --max-advance allows, the import is refused. \
+--max-advance 0 imports without advancing, for data that relies on neither. With --json, the field `log_behind` then has the \
+distance that is left.
 
-The jobs of an export may have been finished since. So a queue gets each job of a file once, however often that is imported, and \
-only if the queue has never had other jobs. If it has, the import stops and asks for --jobs. With --if-absent or --overwrite, it \
-leaves those jobs out. A job that was running at the export waits again.
+The jobs of an export may have been finished since. So a queue gets each job of a file once, whatever the flags, and only if the \
+queue cannot have run it. Otherwise the import stops and asks for --jobs. With --if-absent or --overwrite, it leaves those jobs \
+out. A job that was running at the export waits again.
 
-An import that fails or is interrupted part way prints the line to resume from with --from-line. Starting over is also safe.
-
-Exit codes: 0 all pairs were imported, 2 the file is invalid or lacks its last line, 3 some pairs were imported, 4 none were.
+Exit codes: 0 all pairs were imported, 1 some that were imported before have changed since, 2 the file is invalid or lacks its \
+last line, 3 some pairs were imported, 4 none were.
 
 The format is detected from the file's name and first bytes. Input may be gzipped, have CRLF line endings, and be UTF-8, or \
 UTF-16 with a byte order mark. Spreadsheets, archives, backups, and YAML, TOML or INI with more than `KEY=VALUE` lines are \
 refused. `KEY=VALUE` lines under another name than `.env` are read as `env`; a backslash, quotes or a comment that Java, \
 INI or TOML would read otherwise then need `--format`.
 
-Of two values for one key, the last wins in `env` and `properties`, with a warning, and in JSON lines. The other formats refuse \
+Of two values for one key, the last wins in `env`, `properties` and JSON lines, with a warning. The other formats refuse \
 the second.
 
 A value is stored as its text, without quotes. Python reads values as JSON, and would take `1.10` for a number, so import for it \
@@ -117,7 +116,7 @@ warning. One whose name suggests a TTL or base64 is refused, unless flags name t
 
 Quotes follow RFC 4180, in TSV too. A quote inside an unquoted cell (`5\" disk`) is kept. So are blanks around a cell, with a \
 warning; but after a header like `key, value`, spaces at the start of a cell are padding. A quoted cell whose lines look like \
-rows needs `--format csv`, because its quotes may be stray.
+rows needs `--format csv`, because its quotes may be stray. So does a first row that begins with `#`, which may be a comment.
 
 These are refused: an unclosed quote, text after a closing quote, a blank before an opening quote, a second header, a cell \
 beyond the header's columns, and a short row whose pair may have moved.
@@ -159,7 +158,7 @@ pub(crate) struct ImportArgs {
     /// Do not overwrite existing keys
     #[arg(long)]
     if_absent: bool,
-    /// Let an export replace the values that its keys have now, even newer ones
+    /// Let an export, or a file that was imported before, replace the values that its keys have now
     #[arg(long, conflicts_with = "if_absent")]
     overwrite: bool,
     /// What becomes of the jobs of an export. Default: only queues that have never had other jobs get them
@@ -168,37 +167,22 @@ pub(crate) struct ImportArgs {
     /// Accept a file whose last line has no pair count, or a wrong one
     #[arg(long)]
     partial: bool,
-    /// Start at this line; in a JSON document, at the Nth pair
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    from_line: usize,
-    /// Maximum number of no-op log entries to write so that new versions exceed those of the exporting cluster
+    /// Maximum number of no-op log entries, beyond one per pair, to write so that new versions exceed those of the exporting cluster
     #[arg(long, value_name = "ENTRIES", default_value_t = 1_000_000)]
     max_advance: u64,
     #[command(flatten)]
     cluster: MapArgs,
 }
 
-/// The pairs that are written concurrently, by key. Each key occurs once, so the order of the writes does not matter.
-type PairsByKey = BTreeMap<Vec<u8>, ImportedPair>;
-
 /// The pairs and the jobs of some consecutive lines.
 #[derive(Default)]
 struct ImportBatch {
-    pairs: PairsByKey,
+    pairs: Vec<NumberedPair>,
     jobs: Vec<ImportedJob>,
-    last_line: usize,
 }
 
-/// The input after validation, positioned at its start.
-struct ImportInput {
-    format: ImportFormat,
-    input: TextReader,
-    /// The lines to skip, because a later line sets their key again.
-    replaced: BTreeSet<usize>,
-}
-
-/// The pairs that the import has dealt with so far.
-#[derive(Default)]
+/// The pairs and the jobs that the import has dealt with so far.
+#[derive(Clone, Default)]
 struct ImportCounts {
     /// The number of pairs that were stored.
     put: u64,
@@ -206,6 +190,10 @@ struct ImportCounts {
     kept: u64,
     /// The number of pairs that were skipped because their TTLs had passed.
     expired: u64,
+    /// The number of pairs that an earlier import has dealt with.
+    known: u64,
+    /// How many of those the map no longer has, and the key of the first.
+    changed: Option<(u64, Vec<u8>)>,
     /// The number of jobs that were added.
     jobs_added: u64,
     /// The number of jobs that an earlier import has added.
@@ -214,147 +202,151 @@ struct ImportCounts {
     jobs_left_out: u64,
 }
 
+/// The import of a valid file into a map.
+struct Import<'a> {
+    args: &'a ImportArgs,
+    /// A client that may use internal keys.
+    clerk: Clerk,
+    limits: Limits,
+    bookmarks: Bookmarks,
+    /// Whether the map's log had not reached the export's when the import began. Such a map has run none of the export's jobs.
+    is_map_younger: bool,
+    /// Whether this pass only looks for pairs that would be refused.
+    is_trial: bool,
+    done: ImportCounts,
+}
+
 /// Validates the file, and then writes it batch by batch until it ends or a stop signal arrives.
 pub(crate) async fn run(args: ImportArgs, style: OutputStyle) -> CliCommandResult {
     let clerk = args.cluster.open(MapUse::Write).await?;
-    let mut versions =
-        LogIndexAdvancer::new(&clerk, args.cluster.key_within_write_rights(), args.max_advance);
-    let source = args.validate_and_reopen(&clerk, &mut versions).await?;
+    let file = args.validate(&clerk).await?;
 
     let stop_signal = signals::stop_signal_future().map_err(CliFailure::not_done)?;
-    let next_line = Cell::new(args.from_line);
     tokio::select! {
-        result = put_pairs(&args, &clerk, source, versions, &next_line, style) => result,
+        result = import(&args, &clerk, file, style) => result,
         signal = stop_signal => {
-            let message = format!("interrupted by {signal}; some pairs may be in, go on with --from-line {}", next_line.get());
+            let message = format!("interrupted by {signal}; some pairs may be in, and {REPEAT_ADVICE}");
             Err(CliFailure::new(CliExitCode::Unknown, message))
         }
     }
 }
 
-/// Writes all pairs of `source`, and prints the result. Keeps `next_line` at the first line whose pair may not be
-/// stored yet, so that the caller can report it after a signal.
-async fn put_pairs(
+/// Imports `file`, unless the map refuses it, and prints the result.
+async fn import(
     args: &ImportArgs,
     clerk: &Clerk,
-    source: ImportInput,
-    mut versions: LogIndexAdvancer<'_>,
-    next_line: &Cell<usize>,
+    mut file: ValidFile,
     style: OutputStyle,
 ) -> CliCommandResult {
-    let format = source.format;
-    let (mut batches, summary) = args.read_in_batches(source, true);
-    let mut done = ImportCounts::default();
-    let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
-    let mut index = 0;
+    let (reached, own_key) = (clerk.read_index().await?, args.cluster.key_within_write_rights());
+    file.log.check_reachable(reached, args)?;
 
-    while let Some(batch) = batches.recv().await {
-        // Advance the log past the batch's inserted keys before they are written, so that no concurrent `insert` can
-        // replace one of them.
-        let inserted: Vec<u64> = batch.pairs.values().filter_map(inserted_key_version).collect();
-        let advanced = async {
-            versions.reject_unreachable_insert_version(inserted.iter().copied().max()).await?;
-            versions.advance_past(inserted, &mut progress).await.map_err(log_advance_failure)
-        };
-        advanced.await.map_err(|failure| with_resume_hint(failure, &done, Some(next_line.get())))?;
-
-        index = batch.pairs.values().map(|pair| pair.version).fold(index, u64::max);
-        let ImportBatch { pairs, jobs, last_line } = batch;
-        let written = async {
-            put_batch(clerk, pairs, args.if_present(), &mut done).await?;
-            put_jobs(clerk, &jobs, args.jobs, args.if_present(), &mut done).await
-        };
-        if let Err(failed) = written.await {
-            return Err(batch_failure(clerk, failed, format, &done).await);
-        }
-
-        next_line.set(next_line.get().max(last_line + 1));
-        progress.report_if_due(|| format!("{} pairs", done.put + done.kept + done.expired));
+    let mut import = Import {
+        args,
+        clerk: clerk.with_whole_keys(),
+        limits: file.limits,
+        bookmarks: Bookmarks::new(&own_key, std::mem::take(&mut file.fingerprints)),
+        is_map_younger: reached < file.log.index,
+        is_trial: true,
+        done: ImportCounts::default(),
+    };
+    // Only the pairs of an export have versions.
+    if file.log.index > 0 && args.if_present() == IfPresent::RefuseOldCopy {
+        import.pass(&file).await?;
+    }
+    for note in &file.notes {
+        args.print_note_about_input(note);
     }
 
-    // The channel of batches has closed, so the reader has either finished the file or failed.
-    let summary = summary.await.unwrap_or_else(|_| Err("cannot be read: its reader has ended".into()));
-    let summary =
-        summary.map_err(|why| with_resume_hint(args.invalid_input(why), &done, Some(next_line.get())))?;
-
-    // Advance the log to the exporting cluster's index, which only the end of the file states. Until then, `versions`
-    // has seen only inserted keys, so a log that is behind is behind one of those.
-    let inserts_behind = versions.is_log_behind();
-    let index = index.max(summary.index);
-    let reachable = versions.reject_unreachable_index(index, 0).await;
-    reachable.map_err(|failure| with_resume_hint(failure, &done, None))?;
-    let advanced = versions.advance_past(vec![index], &mut progress).await;
-    advanced.map_err(|error| with_resume_hint(log_advance_failure(error), &done, None))?;
-    drop(progress);
-
-    let missing = versions.missing_entries();
-    if let Some(entries) = missing {
-        warn_of_log_behind(entries, inserts_behind);
+    if args.max_advance > 0 {
+        file.log.advance(clerk, &own_key, reached).await?;
     }
+    (import.is_trial, import.done) = (false, ImportCounts::default());
+    import.pass(&file).await?;
 
-    // If closing fails, the session expires.
+    // The import is complete even if these fail. The next one forgets old files too, and the session expires.
+    let missing = clerk.read_index().await.ok().and_then(|reached| file.log.warn_if_behind(reached, args));
+    let _stay = import.bookmarks.forget_oldest(&import.clerk).await;
     let _expires = clerk.close_session().await;
 
-    if done.jobs_left_out > 0 && args.jobs.is_none() {
+    if import.done.jobs_left_out > 0 && args.jobs.is_none() {
         args.print_note_about_input(&format!(
             "{} jobs were left out, because they may have run in this map: `--jobs add` adds them",
-            done.jobs_left_out
+            import.done.jobs_left_out
         ));
     }
-    print_result(done, args.if_absent, missing, style)
+    print_result(import.done, args.if_absent, missing, style)
 }
 
-/// Returns the failure to report for a batch that `failed`, after the pairs in `done` were written.
-async fn batch_failure(
-    clerk: &Clerk,
-    failed: BatchFailure,
-    format: ImportFormat,
-    done: &ImportCounts,
-) -> CliFailure {
-    let BatchFailure { line, error } = failed;
-    let error = match error {
-        PairError::Call(error) => error,
-        PairError::QueueUsed(name) => {
-            let failure = CliFailure::not_done(format!(
-                "line {line}: the queue `{}` has had other jobs, so those of the file may have run here: `--jobs add` adds \
-                 them all the same, and `--jobs skip` leaves them out",
-                output::escape_for_terminal(&name)
-            ));
-            return with_resume_hint(failure, done, Some(line));
-        }
-        PairError::OtherValue(key) => {
-            let failure = CliFailure::not_done(format!(
-                "line {line}: `{}` has another value in the map, which may be newer: --if-absent keeps such values, and \
-                 --overwrite replaces them",
-                output::escape_for_terminal(&key)
-            ));
-            return with_resume_hint(failure, done, Some(line));
-        }
-    };
+impl Import<'_> {
+    /// Reads `file` from its start, and deals with each batch.
+    async fn pass(&mut self, file: &ValidFile) -> Result<(), CliFailure> {
+        let input = file.reopen(self.args)?;
+        let (mut batches, read) = self.args.read_in_batches(file.format, input, file.replaced.clone());
+        let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
 
-    if let Some(cause) = find_cluster_change(clerk, &error).await {
-        // Resuming would not help, because the earlier lines went into the old cluster.
-        return CliFailure::from(cause)
-            .append_message("import the whole file again")
-            .with_exit(CliExitCode::Unknown);
+        while let Some(ImportBatch { pairs, jobs }) = batches.recv().await {
+            let written = async {
+                self.put_pairs(&pairs).await?;
+                if self.is_trial { Ok(()) } else { self.put_jobs(&jobs).await }
+            };
+            if let Err(failed) = written.await {
+                return Err(self.batch_failure(failed, file.format).await);
+            }
+
+            let ImportCounts { put, kept, expired, known, .. } = self.done;
+            let activity = if self.is_trial { "compared " } else { "" };
+            progress.report_if_due(|| format!("{activity}{} pairs", put + kept + expired + known));
+        }
+
+        // The channel of batches has closed, so the reader has either finished the file or failed.
+        let read = read.await.unwrap_or_else(|_| Err("cannot be read: its reader has ended".into()));
+        read.map_err(|why| self.with_progress(self.args.invalid_input(why)))
     }
 
-    let failure =
-        CliFailure::from(error).append_message(&format!("that is {} {line}", format.position_unit()));
-    with_resume_hint(failure, done, Some(line))
+    /// Returns the failure to report for a batch that `failed`.
+    async fn batch_failure(&self, failed: BatchFailure, format: ImportFormat) -> CliFailure {
+        let BatchFailure { line, error } = failed;
+        self.with_progress(match error {
+            PairError::QueueUsed(name) => CliFailure::not_done(format!(
+                "line {line}: the jobs of the queue `{}` may have run in this map: `--jobs add` adds them all the same, \
+                 and `--jobs skip` leaves them out",
+                output::escape_for_terminal(&name)
+            )),
+            PairError::OtherValue(key) => CliFailure::not_done(format!(
+                "line {line}: {} has another value in the map, which may be newer: --if-absent keeps such values, and \
+                 --overwrite replaces them",
+                describe_key(&key)
+            )),
+            PairError::Call(error) => match find_cluster_change(&self.clerk, &error).await {
+                Some(cause) => cause.into(),
+                None => CliFailure::from(error).append_message(&format!("that is {} {line}", format.position_unit())),
+            },
+        })
+    }
+
+    /// Adds to `failure` how many pairs are already stored. The exit code becomes 3 (`Unknown`), because "not done" would be
+    /// untrue. Leaves `failure` unchanged if no pair is stored yet.
+    fn with_progress(&self, failure: CliFailure) -> CliFailure {
+        let ImportCounts { put, kept, known, jobs_added, .. } = self.done;
+        let there = put + kept + known + jobs_added;
+        if there == 0 || self.is_trial {
+            return failure;
+        }
+
+        let what = if jobs_added > 0 { "pairs and jobs" } else { "pairs" };
+        failure
+            .append_message(&format!("{there} {what} are in, and {REPEAT_ADVICE}"))
+            .with_exit(CliExitCode::Unknown)
+    }
 }
 
-/// Warns, after `--max-advance 0`, that the log is still `entries` behind the exporting cluster's. `inserts_behind` means that the log has not
-/// even reached the index in one of the imported inserted keys.
-fn warn_of_log_behind(entries: u64, inserts_behind: bool) {
-    let risk = match inserts_behind {
-        true => "`push` may sort before imported keys and replace them, and fencing tokens may repeat",
-        false => "versions and fencing tokens may repeat",
-    };
-    output::print_note(&format!(
-        "raftmap: this cluster's log is {entries} entries behind the exporting cluster's, so {risk}: {}",
-        versions::lag_advice(entries)
-    ));
+/// Returns `key` as a message shows it.
+fn describe_key(key: &[u8]) -> String {
+    match InternalSpace::exported_name_in(key) {
+        Some(name) => format!("the internal key `{}`", output::escape_for_terminal(name)),
+        None => format!("`{}`", output::escape_for_terminal(key)),
+    }
 }
 
 /// Prints the counts of a finished import. `missing` is the number of entries by which the log is still behind.
@@ -364,7 +356,7 @@ fn print_result(
     missing: Option<u64>,
     style: OutputStyle,
 ) -> CliCommandResult {
-    let ImportCounts { put, kept, expired, jobs_added, jobs_known, jobs_left_out } = done;
+    let ImportCounts { put, kept, expired, known, changed, jobs_added, jobs_known, jobs_left_out } = done;
     let mut message = format!("{put} pairs put");
     let mut object = json!({ "put": put, "kept": kept });
     if if_absent || kept > 0 {
@@ -373,6 +365,10 @@ fn print_result(
     if expired > 0 {
         message += &format!(", {expired} had expired");
         object["expired"] = expired.into();
+    }
+    if known > 0 {
+        message += &format!(", {known} were imported before");
+        object["imported_before"] = known.into();
     }
     if jobs_added + jobs_known + jobs_left_out > 0 {
         message += &format!(", {jobs_added} jobs added");
@@ -388,20 +384,16 @@ fn print_result(
     if let Some(entries) = missing {
         object["log_behind"] = entries.into();
     }
-    exit_after_effect(style.print(|| message, || object), CliExitCode::Done)
-}
 
-/// Returns the failure for an error in advancing the log. The entries that advance it change no key, so even an unknown
-/// outcome counts as not done.
-fn log_advance_failure(error: raftmap::Error) -> CliFailure {
-    match error {
-        raftmap::Error::Unknown(_) => {
-            CliFailure::not_done("the log was not advanced: no answer came in time")
-        }
-        error => {
-            CliFailure::from(error).append_message("the log was not advanced").with_exit(CliExitCode::NotDone)
-        }
+    if let Some((count, first)) = changed {
+        let changes = format!(
+            "{message}; {count} keys that were imported before have another value or none by now, first {}, and stay so: \
+             --if-absent brings back the missing ones, and --overwrite all",
+            describe_key(&first)
+        );
+        return Err(CliFailure::new(CliExitCode::No, changes));
     }
+    exit_after_effect(style.print(|| message, || object), CliExitCode::Done)
 }
 
 impl ImportArgs {
@@ -451,72 +443,59 @@ impl ImportArgs {
         output::print_note(&format!("raftmap: {}: {what}", self.input_display_name()));
     }
 
-    /// Starts a thread that reads the input, one batch ahead of the writes. The batches have its jobs if `has_jobs`.
+    /// Starts a thread that reads `input`, one batch ahead of the writes. It skips the `replaced` lines.
     ///
-    /// Returns a channel of the batches, and one for the reader's final result. After a read error, the pairs since the
-    /// last full batch are dropped.
+    /// Returns a channel of the batches, and one for the reader's final result.
     fn read_in_batches(
         &self,
-        ImportInput { format, input, replaced }: ImportInput,
-        has_jobs: bool,
-    ) -> (mpsc::Receiver<ImportBatch>, oneshot::Receiver<Result<ImportFileSummary, String>>) {
+        format: ImportFormat,
+        input: TextReader,
+        replaced: BTreeSet<usize>,
+    ) -> (mpsc::Receiver<ImportBatch>, oneshot::Receiver<Result<(), String>>) {
         let (sender, batches) = mpsc::channel(1);
-        let (summary_sender, summary) = oneshot::channel();
+        let (result_sender, result) = oneshot::channel();
         let options = self.options();
-        let from_line = self.from_line;
-        let if_absent = self.if_absent;
 
-        // The thread is never joined, because it may still be blocked on a pipe when the command ends. If it cannot
-        // start, `summary_sender` is dropped, which the receiver reports as an error.
+        // If the thread cannot start, `result_sender` is dropped, which the receiver reports as an error.
         let _detached = std::thread::Builder::new().name("raftmap-import".into()).spawn(move || {
-            let mut batcher = Batcher { sender, batch: ImportBatch::default(), bytes: 0, if_absent };
-            let mut spool = JobSpool::default();
-            let read = format.read(input, &options, &mut |pair| match jobs::queue_with_key(&pair.key) {
-                Some(queue) if has_jobs => spool.add(queue, &pair).map_err(|error| error.to_string()),
-                None if pair.line >= from_line && !replaced.contains(&pair.line) => batcher.add(pair),
-                Some(_) | None => Ok(()),
+            let mut batcher = Batcher {
+                sender,
+                batch: ImportBatch::default(),
+                bytes: 0,
+                pairs: 0,
+                jobs: JobReader::default(),
+            };
+            let read = format.read(input, &options, &mut |pair| {
+                if replaced.contains(&pair.line) { Ok(()) } else { batcher.add(pair) }
             });
-            let read = read.and_then(|summary| spool.replay(|job| batcher.add_job(job)).map(|()| summary));
-
-            // After a successful read, the last batch is sent even though it is not full.
-            let read = read.and_then(|summary| batcher.send().map(|()| summary));
-            let _command_has_ended = summary_sender.send(read);
+            let _command_has_ended = result_sender.send(read.and_then(|_| batcher.send()));
         });
-        (batches, summary)
+        (batches, result)
     }
 }
 
-/// Collects pairs in batches on the reading thread, and sends each full batch to the task that writes it.
+/// Collects pairs and jobs in batches on the reading thread, and sends each full batch to the task that writes it.
 struct Batcher {
     sender: mpsc::Sender<ImportBatch>,
     /// The batch that is being filled.
     batch: ImportBatch,
     /// The size of the keys and values that were added to `batch`, in bytes.
     bytes: usize,
-    /// Whether `--if-absent` was given.
-    if_absent: bool,
+    /// The number of pairs in all batches so far.
+    pairs: u64,
+    jobs: JobReader,
 }
 
 impl Batcher {
     fn add(&mut self, pair: ImportedPair) -> Result<(), String> {
-        // Of two pairs with one key, keep the one that sequential puts would leave in the map: the last, or with
-        // `--if-absent` the first.
-        if self.if_absent && self.batch.pairs.contains_key(&pair.key) {
-            return Ok(());
-        }
         self.bytes += pair.key.len() + pair.value.len();
-        self.batch.last_line = pair.line;
-        self.batch.pairs.insert(pair.key.clone(), pair);
-        self.send_if_full()
-    }
+        if jobs::queue_with_key(&pair.key).is_some() {
+            self.batch.jobs.extend(self.jobs.read(&pair)?);
+        } else {
+            self.pairs += 1;
+            self.batch.pairs.push(NumberedPair { number: self.pairs, pair });
+        }
 
-    fn add_job(&mut self, job: ImportedJob) -> Result<(), String> {
-        self.bytes += job.bytes();
-        self.batch.jobs.push(job);
-        self.send_if_full()
-    }
-
-    fn send_if_full(&mut self) -> Result<(), String> {
         let length = self.batch.pairs.len() + self.batch.jobs.len();
         let is_full = length >= IMPORT_BATCH_PAIRS_MAX || self.bytes >= IMPORT_BATCH_BYTES;
         if is_full { self.send() } else { Ok(()) }
@@ -528,17 +507,4 @@ impl Batcher {
         let batch = std::mem::take(&mut self.batch);
         self.sender.blocking_send(batch).map_err(|_| "the import has stopped".to_owned())
     }
-}
-
-/// Adds to `failure` how many pairs are already stored and the `line` from which to resume. The exit code becomes 3
-/// (`Unknown`), because "not done" would be untrue. Leaves `failure` unchanged if no pair is stored yet.
-fn with_resume_hint(failure: CliFailure, done: &ImportCounts, line: Option<usize>) -> CliFailure {
-    let there = done.put + done.kept + done.jobs_added;
-    if there == 0 {
-        return failure;
-    }
-
-    let what = if done.jobs_added > 0 { "pairs and jobs" } else { "pairs" };
-    let go_on = line.map(|line| format!(", go on with --from-line {line}")).unwrap_or_default();
-    failure.append_message(&format!("{there} {what} are in{go_on}")).with_exit(CliExitCode::Unknown)
 }

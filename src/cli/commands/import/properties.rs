@@ -68,11 +68,7 @@ pub(super) fn read_java_properties(
         first_without_separator
             .map(|line| format!("without `=` or `:` the first word is the key, as in Java, first in line {line}")),
     ];
-    Ok(ImportFileSummary {
-        lines: lines.line_count(),
-        index: 0,
-        notes: notes.into_iter().flatten().collect(),
-    })
+    Ok(ImportFileSummary { index: 0, notes: notes.into_iter().flatten().collect() })
 }
 
 /// Returns whether `text` begins with the comment that `Properties.store` writes, such as

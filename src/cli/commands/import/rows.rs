@@ -59,11 +59,6 @@ impl<R: BufRead> CsvRowReader<R> {
         Self { input, delimiter, is_padded, line: 1, row_line: 1, row_bytes: 0, has_mac_line_ends: None }
     }
 
-    /// Returns the number of lines read so far.
-    pub(super) fn line_count(&self) -> usize {
-        self.line - 1
-    }
-
     /// Reads the next row, or returns `None` at the end of the input.
     pub(super) fn next_row(&mut self) -> Result<Option<CsvRow>, String> {
         self.row_line = self.line;

@@ -47,7 +47,7 @@ impl<R: Read> Read for SpoolingReader<R> {
     }
 }
 
-pub(super) fn spool_error(error: io::Error) -> io::Error {
+fn spool_error(error: io::Error) -> io::Error {
     io::Error::other(format!(
         "its copy in {} cannot be written: {error}; set TMPDIR to a directory with room for it, or import a file",
         std::env::temp_dir().display()

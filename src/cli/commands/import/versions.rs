@@ -8,15 +8,16 @@
 //!
 //! The state machine cannot choose other keys to avoid this, because a stored log must always give the same
 //! keys. A log index cannot be skipped either. So the import writes one *no-op entry*, a write that
-//! changes nothing, for each missing index: 4,900 in the example. `--max-advance` limits their number, which is called
-//! the *allowance*.
+//! changes nothing, for each missing index: 4,900 in the example. `--max-advance` limits their number.
 
 use raftmap::Clerk;
 use raftmap::lines::pairs::ImportedPair;
 use tokio::task::JoinSet;
 
-use crate::cli::exit::CliFailure;
-use crate::cli::terminal::progress::ThrottledProgressPrinter;
+use super::ImportArgs;
+use crate::cli::exit::{CliExitCode, CliFailure};
+use crate::cli::terminal::output;
+use crate::cli::terminal::progress::{StatusLine, ThrottledProgressPrinter};
 
 /// The most no-op entries that are written concurrently.
 const NO_OP_ENTRIES_IN_FLIGHT_MAX: u64 = 256;
@@ -25,109 +26,88 @@ const NO_OP_ENTRIES_IN_FLIGHT_MAX: u64 = 256;
 /// entries would take days.
 const ADVISED_NO_OP_ENTRIES_MAX: u64 = 100_000_000;
 
-/// Returns advice for an operator whose cluster's log is `entries` behind the versions of an import.
-pub(super) fn lag_advice(entries: u64) -> String {
-    const RESTORE_TO_KEEP_VERSIONS_ADVICE: &str =
-        "use `raftmap backup` and `raftmap restore`, which keep versions";
-    match entries {
-        ..=ADVISED_NO_OP_ENTRIES_MAX => {
-            format!("import again with --max-advance {entries}, or {RESTORE_TO_KEEP_VERSIONS_ADVICE}")
+/// Returns advice for an operator whose cluster's log is `entries` behind the versions of an import. A restore is no advice for
+/// a file that `is_partial`, because it would also bring the keys that the file leaves out.
+fn lag_advice(entries: u64, is_partial: bool) -> String {
+    let advance = match entries {
+        ..=ADVISED_NO_OP_ENTRIES_MAX => format!("import again with --max-advance {entries}"),
+        _ => "that is too many entries to write, as it is for every map that was restored".into(),
+    };
+    if is_partial { advance } else { advance + "; `raftmap backup` and `raftmap restore` keep the versions" }
+}
+
+/// What the pairs of a file need of this cluster's log.
+#[derive(Default)]
+pub(super) struct LogNeeds {
+    /// The highest log index that the file shows.
+    pub(super) index: u64,
+    /// The highest log index in any inserted key.
+    inserted: u64,
+    /// The number of pairs. The log may be advanced by one entry for each, whatever `--max-advance` says.
+    pairs: u64,
+}
+
+impl LogNeeds {
+    pub(super) fn add(&mut self, pair: &ImportedPair) {
+        self.index = self.index.max(pair.version);
+        self.inserted = self.inserted.max(inserted_key_version(pair).unwrap_or(0));
+        self.pairs += 1;
+    }
+
+    /// Describes the risk of a log that has `reached` this index, and advises. Returns `None` if it is not behind.
+    fn describe_lag(&self, reached: u64, args: &ImportArgs) -> Option<String> {
+        let entries = self.index.checked_sub(reached).filter(|entries| *entries > 0)?;
+        let risk = if self.inserted > reached {
+            "`push` may sort before imported keys and replace them, and fencing tokens may repeat"
+        } else {
+            "versions and fencing tokens may repeat"
+        };
+        let advice = lag_advice(entries, args.partial);
+        Some(format!(
+            "this cluster's log is {entries} entries behind the exporting cluster's, so {risk}: {advice}"
+        ))
+    }
+
+    /// Fails if `--max-advance` does not suffice for a log that has `reached` this index, unless it is 0.
+    pub(super) fn check_reachable(&self, reached: u64, args: &ImportArgs) -> Result<(), CliFailure> {
+        let reach = reached.saturating_add(self.pairs).saturating_add(args.max_advance);
+        match self.describe_lag(reached, args) {
+            Some(lag) if args.max_advance > 0 && reach < self.index => Err(CliFailure::not_done(lag)
+                .append_message("if nothing relies on the old versions, --max-advance 0 accepts that risk")),
+            Some(_) | None => Ok(()),
         }
-        _ => format!(
-            "that is too many entries to write, as it is after every restore, so {RESTORE_TO_KEEP_VERSIONS_ADVICE}"
-        ),
-    }
-}
-
-/// Tracks the versions in an import, and writes no-op entries until the log has reached them.
-pub(super) struct LogIndexAdvancer<'a> {
-    clerk: &'a Clerk,
-    /// The key that the no-op entries name. The client must have the right to write it.
-    key: Vec<u8>,
-    /// The number of no-op entries that may still be written.
-    allowance: u64,
-    /// Whether `--max-advance 0` was given, by which the user accepts the risk of a log that stays behind.
-    is_off: bool,
-    /// An index that the log is known to have reached.
-    reached: u64,
-    /// The highest version seen so far, which the log should reach.
-    wanted: u64,
-}
-
-impl<'a> LogIndexAdvancer<'a> {
-    pub(super) fn new(clerk: &'a Clerk, key: Vec<u8>, allowance: u64) -> Self {
-        Self { clerk, key, allowance, is_off: allowance == 0, reached: 0, wanted: 0 }
     }
 
-    /// Fails if the allowance does not suffice to reach `inserted`, the highest version in a key that `insert` created.
-    /// A later `insert` could overwrite that key.
-    pub(super) async fn reject_unreachable_insert_version(
-        &mut self,
-        inserted: Option<u64>,
+    /// Advances the log from the index that it has `reached`. The no-op entries name `key`, which the client may write.
+    pub(super) async fn advance(
+        &self,
+        clerk: &Clerk,
+        key: &[u8],
+        mut reached: u64,
     ) -> Result<(), CliFailure> {
-        let risk = "`insert` would sort before the keys that it made there, and could replace them";
-        self.reject_unreachable(inserted.unwrap_or(0), 0, risk).await
-    }
+        let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
+        while reached < self.index {
+            progress.report_if_due(|| format!("advancing the log, at entry {reached} of {}", self.index));
+            let entries = (self.index - reached).min(NO_OP_ENTRIES_IN_FLIGHT_MAX);
 
-    /// Fails if the allowance does not suffice to reach `index`, the highest in the import, once `puts` more pairs have
-    /// each taken an entry.
-    pub(super) async fn reject_unreachable_index(&mut self, index: u64, puts: u64) -> Result<(), CliFailure> {
-        self.reject_unreachable(index, puts, "versions and fencing tokens would repeat").await
-    }
-
-    async fn reject_unreachable(&mut self, version: u64, puts: u64, risk: &str) -> Result<(), CliFailure> {
-        if self.is_off || version <= self.reached {
-            return Ok(());
+            // The entries change no key, so even an unknown outcome counts as not done.
+            write_no_op_entries(clerk, key, entries).await.map_err(|error| match error {
+                raftmap::Error::Unknown(_) => {
+                    CliFailure::not_done("the log was not advanced: no answer came in time")
+                }
+                error => CliFailure::from(error)
+                    .append_message("the log was not advanced")
+                    .with_exit(CliExitCode::NotDone),
+            })?;
+            reached += entries;
         }
-
-        // Other clients may have advanced the log meanwhile.
-        self.reached = self.clerk.read_index().await?;
-        match version.saturating_sub(self.reached).saturating_sub(puts) {
-            entries if entries <= self.allowance => Ok(()),
-            entries => Err(CliFailure::not_done(format!(
-                "the exporting cluster was {entries} log entries ahead of this one, so {risk}: {}; --max-advance 0 accepts \
-                 that risk",
-                lag_advice(entries)
-            ))),
-        }
-    }
-
-    /// Advances the log to the highest of `versions` that the allowance can reach. Higher versions are remembered for
-    /// [`Self::missing_entries`].
-    pub(super) async fn advance_past(
-        &mut self,
-        versions: Vec<u64>,
-        progress: &mut ThrottledProgressPrinter,
-    ) -> raftmap::Result<()> {
-        self.wanted = versions.iter().copied().fold(self.wanted, u64::max);
-        if !self.is_log_behind() || versions.is_empty() {
-            return Ok(());
-        }
-
-        self.reached = self.clerk.read_index().await?;
-        let limit = self.reached.saturating_add(self.allowance);
-        // A version that is out of reach is left alone, instead of spending the allowance on a part of the way.
-        let target = versions.into_iter().filter(|version| *version <= limit).max().unwrap_or(0);
-
-        while self.reached < target {
-            progress.report_if_due(|| format!("advancing the log, at entry {} of {target}", self.reached));
-            let entries = (target - self.reached).min(NO_OP_ENTRIES_IN_FLIGHT_MAX);
-            write_no_op_entries(self.clerk, &self.key, entries).await?;
-            self.reached += entries;
-            self.allowance -= entries;
-        }
-
         Ok(())
     }
 
-    /// Returns whether any version seen so far lies beyond the known end of the log.
-    pub(super) fn is_log_behind(&self) -> bool {
-        self.missing_entries().is_some()
-    }
-
-    /// Returns how many more entries the log needs to reach every version seen so far, or `None` if it needs none.
-    pub(super) fn missing_entries(&self) -> Option<u64> {
-        self.wanted.checked_sub(self.reached).filter(|entries| *entries > 0)
+    /// Warns if a log that has `reached` this index is still behind, and returns by how many entries.
+    pub(super) fn warn_if_behind(&self, reached: u64, args: &ImportArgs) -> Option<u64> {
+        output::print_note(&format!("raftmap: {}", self.describe_lag(reached, args)?));
+        Some(self.index - reached)
     }
 }
 
@@ -147,7 +127,7 @@ async fn write_no_op_entries(clerk: &Clerk, key: &[u8], entries: u64) -> raftmap
 ///
 /// An ordinary key that ends in a zero-padded number has the same form. But a key cannot have been created after its
 /// last change, so a number above the pair's own version rules `insert` out.
-pub(super) fn inserted_key_version(pair: &ImportedPair) -> Option<u64> {
+fn inserted_key_version(pair: &ImportedPair) -> Option<u64> {
     parse_key_version(&pair.key).filter(|version| *version <= pair.version)
 }
 
@@ -170,8 +150,16 @@ mod tests {
 
     #[test]
     fn max_advance_is_not_advised_for_an_index_gap_as_large_as_a_restore_leaves() {
-        assert!(lag_advice(2_000_000).contains("--max-advance 2000000"));
-        assert!(!lag_advice((1 << 32) + 415).contains("--max-advance"));
+        assert!(lag_advice(2_000_000, false).contains("--max-advance 2000000"));
+        assert!(!lag_advice((1 << 32) + 415, false).contains("--max-advance"));
+    }
+
+    #[test]
+    fn a_restore_is_not_advised_for_a_file_that_leaves_keys_out() {
+        for entries in [2_000_000, 1 << 32] {
+            let advises_restore = |is_partial| lag_advice(entries, is_partial).contains("raftmap restore");
+            assert_eq!([false, true].map(advises_restore), [true, false]);
+        }
     }
 
     #[test]

@@ -346,7 +346,7 @@ fn transact(
                     now,
                 };
                 number = entry
-                    .perform((owner, step, number), **action, key, value)
+                    .perform((owner, step), **action, key, value)
                     .map_err(|why| Aborted { step, why })?;
                 continue;
             }

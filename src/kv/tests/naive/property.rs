@@ -12,9 +12,7 @@ pub(crate) struct Property {
     pub(crate) contenders: BTreeMap<Bytes, Place>,
     /// By the key of the job's record.
     pub(crate) jobs: BTreeMap<Bytes, Job>,
-    /// The export that has first used a queue, or `None` for a push.
-    first_users: BTreeMap<QueueKeys, Option<u64>>,
-    imported: BTreeMap<(u64, QueueKeys), u64>,
+    used_queues: std::collections::BTreeSet<QueueKeys>,
 }
 
 #[derive(Clone)]
@@ -106,7 +104,7 @@ impl Property {
     }
 
     pub(crate) fn is_untouched(&self) -> bool {
-        self.leases.is_empty() && self.first_users.is_empty()
+        self.leases.is_empty() && self.used_queues.is_empty()
     }
 
     /// Returns the TTLs of the leases and of the queues' alarms.
@@ -225,10 +223,10 @@ impl Entry<'_> {
         }
     }
 
-    /// Carries out an action as the transaction's `step`. `number` is the result of the step before.
+    /// Carries out an action as the transaction's `step`.
     pub(super) fn perform(
         &mut self,
-        (owner, step, number): (SessionOwner, usize, i64),
+        (owner, step): (SessionOwner, usize),
         action: Action,
         key: &Bytes,
         value: &Bytes,
@@ -259,7 +257,7 @@ impl Entry<'_> {
             }
             Action::Release { lease, token } => self.release(lease, token, key) as i64,
             Action::Push { delay_ms, priority, .. } => {
-                self.first_user(&queue, None);
+                self.all.used_queues.insert(queue.clone());
                 self.put_back(Job::new(
                     &queue,
                     new_id,
@@ -271,7 +269,7 @@ impl Entry<'_> {
             }
             Action::Take { lease, attempts_max, .. } => self.take(owner, lease, &queue, attempts_max)?.into(),
             Action::End { job, ending, .. } => self.end(&queue.record(job), ending, value, new_id).into(),
-            Action::Import(import) => number + i64::from(self.import(&queue, new_id, import, value)?),
+            Action::Import(import) => self.import(&queue, new_id, import, value).map(|()| 0)?,
         };
         self.all.end_empty_leases();
         Ok(number)
@@ -396,10 +394,6 @@ impl Entry<'_> {
         }
     }
 
-    fn first_user(&mut self, queue: &QueueKeys, user: Option<u64>) -> Option<u64> {
-        *self.all.first_users.entry(queue.clone()).or_insert(user)
-    }
-
     fn store(&mut self, job: Job, state: JobState) {
         self.all.jobs.insert(job.queue.record(job.id), Job { state, version: self.version, ..job });
     }
@@ -503,15 +497,10 @@ impl Entry<'_> {
         id: u64,
         import: JobImport,
         content: &Bytes,
-    ) -> Result<bool, AbortReason> {
-        if self.all.imported.get(&(import.source, queue.clone())).is_some_and(|last| *last >= import.position)
-        {
-            return Ok(false);
-        }
-        if self.first_user(queue, Some(import.source)) != Some(import.source) && !import.is_forced {
+    ) -> Result<(), AbortReason> {
+        if !self.all.used_queues.insert(queue.clone()) && !import.is_forced {
             return Err(AbortReason::QueueUsed);
         }
-        self.all.imported.insert((import.source, queue.clone()), import.position);
 
         let (reason, value) = (
             content.slice(..usize::from(import.reason_bytes)),
@@ -525,6 +514,6 @@ impl Entry<'_> {
         } else {
             self.store(job, JobState::Failed)
         }
-        Ok(true)
+        Ok(())
     }
 }

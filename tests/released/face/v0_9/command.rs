@@ -94,7 +94,7 @@ const MAP_CALLS: &[ExpectedCall] = &[
     ("watch brief --after 0 --limit 2", 0, "index# event=expire key=brief"),
     ("watch t/ --after 999999 --limit 1", 0, "index# event=gap after=999999"),
     ("lock job --ttl 1h --at-least 1ms -- sh token.sh", 7, ""),
-    ("import partial.jsonl --partial --from-line 2", 0, "put=1 kept=0"),
+    ("put i/2 2", 0, ""),
     ("import partial.jsonl --partial --if-absent", 0, "put=1 kept=1"),
     ("import partial.jsonl --partial --overwrite", 0, "put=2"),
     ("import partial.jsonl", 2, "error$ exit_code=2"),

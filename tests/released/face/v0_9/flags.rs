@@ -33,7 +33,7 @@ const SUBCOMMANDS: &[(&str, &str)] = &[
     (
         "import",
         "CLIENT --format --key-column --value-column --no-header --delimiter --lossy --empty-values \
-         --json-values --if-absent --overwrite --partial --from-line --max-advance --dir",
+         --json-values --if-absent --overwrite --partial --max-advance --dir",
     ),
     ("init", "--peers --identity --timeout RAFTMAP_IDENTITY"),
     ("lock", "CLIENT --try --wait --ttl --at-least --dir"),

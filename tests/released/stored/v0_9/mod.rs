@@ -105,6 +105,24 @@ fn recovering_keys_from_the_released_export_brings_back_no_job() {
     );
 }
 
+#[test]
+fn an_upgraded_map_refuses_the_jobs_of_a_released_export_even_if_it_knows_nothing_of_their_queue() {
+    let folder = v0_9::unpack();
+    let (dir, export) = (folder.path().join("later"), folder.path().join(EXPORT));
+    let text = std::fs::read_to_string(&export).unwrap();
+    let trailer: serde_json::Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
+
+    // The map has come as far as that of the export, and none of its queues has had a job since the upgrade.
+    let map = raftmap::blocking::Map::open(&dir).unwrap();
+    map.put_many((0..trailer["index"].as_u64().unwrap()).map(|key| (format!("filler/{key}"), ""))).unwrap();
+    map.close().unwrap();
+
+    let import = ["import", export.to_str().unwrap(), "--dir", dir.to_str().unwrap()];
+    assert!(support::run(&import).expect_code(3).stderr.contains("may have run in this map"));
+    let added = support::run(&[&import[..], &["--jobs", "add", "--json"]].concat()).expect_code(0).json();
+    assert!(added["jobs_added"].as_u64() > Some(0), "{added}");
+}
+
 /// Members whose snapshots end at different entries agree only if each old entry removes the keys that it removed then.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_released_cancellation_keeps_its_number_and_each_short_tick_removes_the_same_keys() {

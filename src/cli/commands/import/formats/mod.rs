@@ -29,6 +29,8 @@ pub(super) const FORMAT_DETECTION_BYTES: u64 = 64 << 10;
 pub(super) const IMPORT_RECORD_BYTES_MAX: usize = 8 << 20;
 /// The number of characters, without white space, that are searched for the first fields of etcd's export.
 const ETCD_DETECTION_CHARS: usize = 100;
+/// The number of bytes by which text in UTF-16 or UTF-32 is recognized.
+const WIDE_TEXT_DETECTION_BYTES: usize = 64;
 /// The end of the error for a file in which no format is found.
 const IMPORT_FORMATS_ADVICE: &str = "import reads a JSON object without comments, CSV, KEY=VALUE lines, Java properties, and \
     exports of raftmap, etcd and Consul, in UTF-8 or in UTF-16 with a byte order mark: convert the file to one of these, or \
@@ -96,8 +98,6 @@ pub(super) type PairSink<'a> = &'a mut dyn FnMut(ImportedPair) -> Result<(), Str
 /// What a reader knows once it has read the whole file.
 #[derive(Debug, Default)]
 pub(super) struct ImportFileSummary {
-    /// The number of lines, or of pairs in a JSON document.
-    pub(super) lines: usize,
     /// The log index of the cluster from which the file was exported, or 0 if the file states none.
     pub(super) index: u64,
     /// Warnings for the user, about parts of the file that are not imported or may be misread.
@@ -132,8 +132,7 @@ impl ImportFormat {
             Self::Env | Self::GuessedEnv => env::read_dotenv_pairs(input, self == Self::GuessedEnv, sink)
                 .map_err(|why| format!("as KEY=VALUE lines: {why}")),
             Self::Json | Self::Etcd | Self::Consul | Self::GuessedList => {
-                let lines = json::read_json_pairs(self, input, options, sink)?;
-                Ok(ImportFileSummary { lines, ..ImportFileSummary::default() })
+                json::read_json_pairs(self, input, options, sink).map(|()| ImportFileSummary::default())
             }
         }
     }
@@ -149,6 +148,13 @@ impl ImportFormat {
         // Encrypted data may be text, and almost any text is valid as Java properties.
         if let kind @ PathKind::Encrypted(_) = PathKind::detect_from_first_bytes(head) {
             return Err(format!("is {kind}: {}", kind.advice()));
+        }
+        if is_wide_text(head) {
+            return Err(
+                "is UTF-16 without a byte order mark, or UTF-32: save it as UTF-8, or convert it, as with \
+                        `iconv -f UTF-16LE -t UTF-8` or `-f UTF-32`"
+                    .into(),
+            );
         }
         if is_binary(head) {
             return Err(format!("is not text; {IMPORT_FORMATS_ADVICE}"));
@@ -220,7 +226,14 @@ impl ImportFormat {
     }
 }
 
-/// Returns whether the file that starts with `head` is binary, or text in a wide encoding without a byte order mark.
+/// Returns whether `head` begins like ASCII in UTF-16 or UTF-32, which puts one or three zeros between two characters.
+fn is_wide_text(head: &[u8]) -> bool {
+    let start = &head[..head.len().min(WIDE_TEXT_DETECTION_BYTES)];
+    let zeros = start.iter().filter(|byte| **byte == 0).count();
+    zeros > 1 && 3 * zeros >= start.len() && !start.windows(4).any(|four| four == [0; 4])
+}
+
+/// Returns whether the file that starts with `head` is binary.
 fn is_binary(head: &[u8]) -> bool {
     let line = head.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let has_control_codes = line.iter().any(|byte| *byte < b'\t');
@@ -246,6 +259,11 @@ fn starts_like_etcd_export(text: &str) -> bool {
 
 /// Returns `pair` with its value as a JSON string.
 fn with_json_string(pair: ImportedPair) -> Result<ImportedPair, String> {
+    if raftmap::is_internal(&pair.key) {
+        return Err(
+            "has jobs or other internal keys, whose values must arrive unchanged: omit --json-values".into(),
+        );
+    }
     let Ok(text) = str::from_utf8(&pair.value) else {
         return Err(format!(
             "the value of `{}` is not text, so --json-values cannot store it",
@@ -258,7 +276,7 @@ fn with_json_string(pair: ImportedPair) -> Result<ImportedPair, String> {
 /// Reads the head of a file, for [`ImportFormat::given_or_detected`].
 pub(super) fn read_file_head(mut input: impl BufRead) -> Result<Vec<u8>, String> {
     let mut head = Vec::new();
-    // An export is recognized by its first line. Stop there, so that a slow pipe does not delay the import.
+    // An export is recognized by its first line.
     while (head.len() as u64) < FORMAT_DETECTION_BYTES && !pairs::starts_like_export(&head) {
         match input.by_ref().take(FORMAT_DETECTION_BYTES).read_until(b'\n', &mut head) {
             Ok(0) => break,
@@ -270,22 +288,6 @@ pub(super) fn read_file_head(mut input: impl BufRead) -> Result<Vec<u8>, String>
         }
     }
     Ok(head)
-}
-
-/// Returns whether the JSON lines that start with `head` are an export of raftmap, which ends with its count of pairs.
-/// The field `version` shows that, unless the line also has etcd's field `mod_revision`.
-pub(super) fn is_own_export(head: &[u8]) -> bool {
-    let first = head.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    serde_json::from_slice::<serde_json::Value>(first)
-        .is_ok_and(|line| line.get("version").is_some() && line.get("mod_revision").is_none())
-}
-
-/// Returns whether the JSON lines that start with `head` may be etcd's keys without their values. Only the end of the
-/// file can tell for sure.
-pub(super) fn may_be_keys_only(head: &[u8]) -> bool {
-    let mut pairs = ExportReader::new(head).allow_dropping_metadata(true);
-    let has_first_pair = matches!(pairs.next(), Some(Ok(_)));
-    !has_first_pair || pairs.is_keys_only_export()
 }
 
 /// Reads JSON lines from `input`, and passes each pair to `sink`. Without `--partial`, the file must end with a
@@ -321,11 +323,7 @@ fn read_json_lines(
     let note = first_undated.map(|line| {
         format!("has TTLs without a date, first in line {line}: they count from now, even if the keys have expired since the export")
     });
-    Ok(ImportFileSummary {
-        lines: pairs.lines_read(),
-        index: pairs.log_index_from_trailers(),
-        notes: note.into_iter().collect(),
-    })
+    Ok(ImportFileSummary { index: pairs.log_index_from_trailers(), notes: note.into_iter().collect() })
 }
 
 /// A reader that fails once a single pair has taken more than [`IMPORT_RECORD_BYTES_MAX`] bytes. Without it, the JSON

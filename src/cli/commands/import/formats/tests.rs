@@ -120,7 +120,13 @@ fn column_flags_select_the_key_and_value_columns_of_a_csv_file() {
         (table(Some(("a", "b")), true, "a,b\n"), "give its number"),
         (table(None, true, "key,value\na,1\n"), "line 1: is a header"),
         (table(None, true, "a;1,5\n"), "--delimiter"),
-        (table(None, true, "a,1,5\n"), "line 1: has a cell outside"),
+        (
+            table(None, true, "a,1,5\n"),
+            "line 1: has more than two cells: pass --key-column 1 --value-column 2",
+        ),
+        (table(None, true, "a,1\nb,1,5\n"), "line 2: has a cell outside"),
+        (table(None, true, "# old, new\n# sorted\na\tb\n"), "its first row looks like a comment"),
+        (table(None, true, "a\tb\n# more\n"), "line 2: looks like a comment"),
         (table(Some(("1", "2")), true, "a,1,5\nb,2\n"), "line 2: has 2 cells"),
     ] {
         assert!(found.contains(message), "{found}");
@@ -283,7 +289,7 @@ fn key_value_lines_are_read_despite_a_misleading_file_name_or_first_key() {
 fn an_unsupported_file_is_refused_with_the_list_of_formats() {
     let tar = [&b"a.csv"[..], &[0; 252], b"ustar\0key,value\n"].concat();
     for name in ["-", "a.csv", ".env"] {
-        for bytes in [&b"PK\x03\x04\x14\0a.csv\nkey,value\n"[..], b"RAFTSNP\x01\xff", b"A\0=\x001\0", &tar] {
+        for bytes in [&b"PK\x03\x04\x14\0a.csv\nkey,value\n"[..], b"RAFTSNP\x01\xff", &tar] {
             assert_refused(name, bytes, "is not text; import reads");
         }
     }
@@ -297,6 +303,60 @@ fn an_unsupported_file_is_refused_with_the_list_of_formats() {
     ] {
         assert_refused(name, text, "is in no known format; import reads");
     }
+}
+
+#[test]
+fn a_file_in_another_encoding_is_told_so() {
+    // Windows-1252, and Shift JIS with a backslash as a character's second byte.
+    for value in [&b"Gr\xf6\xdfe"[..], b"\x95\x5c"] {
+        assert_refused("a.json", [b"{\n\"a\": \"", value, b"\"}"].concat(), "line 2: is not UTF-8");
+    }
+
+    let text = "\u{feff}key,value\na,größe\n";
+    let units = || text.encode_utf16().skip(1);
+    let wide: [Vec<u8>; 4] = [
+        units().flat_map(u16::to_le_bytes).collect(),
+        units().flat_map(u16::to_be_bytes).collect(),
+        text.chars().flat_map(|char| u32::from(char).to_le_bytes()).collect(),
+        text.chars().flat_map(|char| u32::from(char).to_be_bytes()).collect(),
+    ];
+    for bytes in wide {
+        assert_refused("a.csv", bytes, "is UTF-16 without a byte order mark, or UTF-32");
+    }
+}
+
+#[test]
+fn ascii_that_was_appended_to_utf_16_is_refused() {
+    for to_bytes in [u16::to_le_bytes, u16::to_be_bytes] {
+        let utf_16 = |text: &str| Vec::from_iter(format!("\u{feff}{text}").encode_utf16().flat_map(to_bytes));
+        for (name, text, appended) in [
+            ("a.csv", "key,value\r\na,1", "b,22\r\n"),
+            (".env", "A=1", "B=22"),
+            (".env", "A=1", "\nNAME=Jürgen\n"),
+            ("a.properties", "a=1\n", "flag1\n"),
+        ] {
+            assert_refused(name, [&utf_16(text), appended.as_bytes()].concat(), "was appended");
+        }
+
+        for text in ["A=上海", "A=さんぼん", "A=ਪੰਜਾਬ", "A=中文丽江\n"] {
+            assert_eq!(read(".env", utf_16(text), &ImportOptions::default()).as_deref(), Ok(text.trim_end()));
+        }
+    }
+}
+
+#[test]
+fn a_json_list_of_records_is_told_to_become_an_object() {
+    for text in [r#"[{"name":"ada","role":"admin"}]"#, r#"["a","b"]"#, r#"[["a","b"]]"#] {
+        assert_refused("a.json", text, "convert it to one object");
+    }
+}
+
+#[test]
+fn json_values_are_refused_for_an_export_with_internal_keys() {
+    let key = raftmap::QueueKeys::of(b"mail").value(1);
+    let line = pairs::pair_to_json(&key, b"job", 1, None, std::time::SystemTime::UNIX_EPOCH).to_string();
+    let options = ImportOptions { json_values: true, partial: true, ..ImportOptions::default() };
+    assert!(read("-", line, &options).unwrap_err().ends_with("omit --json-values"));
 }
 
 #[test]
@@ -421,7 +481,6 @@ fn a_keys_only_etcd_export_is_refused_unless_empty_values_are_allowed() {
     for text in export_shapes([a, full]) {
         assert_eq!(read("-", text, &lenient).as_deref(), Ok("a=|b=x"));
     }
-    assert!(may_be_keys_only(a.as_bytes()) && !may_be_keys_only(full.as_bytes()));
 }
 
 #[test]
