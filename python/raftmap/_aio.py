@@ -27,7 +27,9 @@ class AsyncMap(Scope[V]):
     """The calls of `Map`, which documents them, for any event loop. `Map.aio` returns one.
 
     `contains` and `count` stand for `in` and `len`. A cancelled write is applied once or not at all. A
-    cancelled `pop` or `popitem` leaves its pair in the map, or puts it back.
+    cancelled `pop` or `popitem` leaves its pair in the map, unless its commit is under way. It then returns
+    the pair, and the cancellation strikes at the next `await`. If that commit gets no answer within five
+    seconds, the call raises `UnknownOutcome`.
     """
 
     def within(self, prefix: str) -> "AsyncMap[V]":
@@ -121,10 +123,10 @@ class AsyncMap(Scope[V]):
     @overload
     async def pop(self, key: str, default: T) -> V | T: ...
     async def pop(self, key: str, default: object = MISSING) -> object:
-        return await transact_async(self, lambda transaction: transaction.pop(key, default), is_pop=True)
+        return await transact_async(self, lambda transaction: transaction.pop(key, default))
 
     async def popitem(self) -> tuple[str, V]:
-        pair: tuple[str, V] = await transact_async(self, Transaction.popitem, is_pop=True)
+        pair: tuple[str, V] = await transact_async(self, Transaction.popitem)
         return pair
 
     @overload

@@ -157,13 +157,13 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
     def pop(self, key: str, default: object = MISSING) -> object:
         """Removes `key`, and returns its value.
 
-        If Ctrl-C interrupts this call or `popitem`, the pair is put back, unless the process dies first.
+        If Ctrl-C interrupts this call or `popitem`, the pair may be gone. A `queue` loses no job.
         """
-        return transact(self, lambda transaction: transaction.pop(key, default), is_pop=True)
+        return self.transact(lambda transaction: transaction.pop(key, default))
 
     def popitem(self) -> tuple[str, V]:
         """Removes and returns the pair with the lowest key."""
-        return transact(self, Transaction.popitem, is_pop=True)
+        return self.transact(Transaction.popitem)
 
     def transact(self, body: Callable[[Transaction[V]], T], *, holding: Holding = None) -> T:
         """Calls `body` with a transaction, commits its writes atomically, and returns its result.

@@ -158,7 +158,7 @@ class Miss:
             while True:
                 [data] = await self._wait(attempt.get_many([self._key]))
                 outcome = body(attempt, data)
-                if (next_attempt := await self._wait(attempt.finish(False, None))) is None:
+                if (next_attempt := await self._wait(attempt.finish(False))) is None:
                     return outcome
                 attempt = next_attempt
         finally:

@@ -15,7 +15,7 @@ from ._lock import Holding, Lock, Locking
 from ._queue import BaseJob, BaseQueue
 from ._scope import MISSING, Scope, check_one_ttl, list_of_keys, running_attempts
 from ._values import Seconds, V
-from ._wait import block, finish
+from ._wait import block, finish, finish_before_cancelling
 
 T = TypeVar("T")
 
@@ -26,7 +26,7 @@ class _Writes(Generic[V]):
     def __init__(self, scope: Scope[V], attempt: _native.Attempt) -> None:
         self._scope = scope
         self._attempt = attempt
-        self._popped: str | None = None
+        self._has_popped = False
 
     def set(self, key: str, value: V, *, ttl: Seconds | None = None, keep_ttl: bool = False) -> None:
         """Stores `value`. The key expires after `ttl`, with `keep_ttl` when it would have, and else never."""
@@ -104,13 +104,13 @@ class Transaction(_Writes[V]):
         if value is MISSING:
             return self._or_raise(key, default)
         self.delete(key)
-        self._popped = key
+        self._has_popped = True
         return self._or_raise(key, value)
 
     def popitem(self) -> tuple[str, V]:
         for key, value in self.items(limit=1):
             self.delete(key)
-            self._popped = key
+            self._has_popped = True
             return key, value
         raise KeyError("the map is empty")
 
@@ -170,8 +170,6 @@ class _Run:
     def outcome(self) -> Any:
         if self.error is not None:
             raise self.error
-        if self._attempt:
-            self._attempt.keep()
         return self.result
 
     def end(self) -> None:
@@ -199,32 +197,27 @@ def _run_on_thread(body: Callable[[Transaction[V]], T], transaction: Transaction
         raise RuntimeError("the body of the transaction raised StopIteration") from error
 
 
-def transact(
-    scope: Scope[V], body: Callable[[Transaction[V]], T], holding: Holding = None, *, is_pop: bool = False
-) -> T:
-    """With `is_pop`, the body only pops a pair, and a caller that leaves early does not lose that."""
+def transact(scope: Scope[V], body: Callable[[Transaction[V]], T], holding: Holding = None) -> T:
     run = _Run(scope, holding)
     try:
         while attempt := block(run.next_attempt):
             run.begin(attempt)
-            transaction = Transaction(scope, attempt)
             try:
-                run.result = _run_plain_body(body, transaction)
+                run.result = _run_plain_body(body, Transaction(scope, attempt))
             except Exception as error:  # noqa: BLE001 - `outcome` raises it, unless the body runs again.
                 run.error = error
-            run.next_attempt = attempt.finish(run.error is not None, transaction._popped if is_pop else None)
+            run.next_attempt = attempt.finish(run.error is not None)
         result: T = run.outcome()
         return result
     finally:
         run.end()
 
 
-async def transact_async(
-    scope: Scope[V], body: Callable[[Any], Any], holding: Holding = None, *, is_pop: bool = False
-) -> Any:
+async def transact_async(scope: Scope[V], body: Callable[[Any], Any], holding: Holding = None) -> Any:
     run = _Run(scope, holding)
     try:
-        while attempt := await finish(run.next_attempt):
+        attempt = await finish(run.next_attempt)
+        while attempt:
             run.begin(attempt)
             transaction = Transaction(scope, attempt)
             try:
@@ -235,7 +228,9 @@ async def transact_async(
                     run.result = await asyncio.to_thread(_run_on_thread, body, transaction)
             except Exception as error:  # noqa: BLE001 - `outcome` raises it, unless the body runs again.
                 run.error = error
-            run.next_attempt = attempt.finish(run.error is not None, transaction._popped if is_pop else None)
+            # Only this caller will ever have a value that the body has popped.
+            wait = finish_before_cancelling if transaction._has_popped and run.error is None else finish
+            attempt = await wait(attempt.finish(run.error is not None))
         return run.outcome()
     finally:
         run.end()

@@ -7,10 +7,12 @@ import asyncio
 import importlib
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from . import _gevent, _native
+from ._errors import UnknownOutcome
 
 T = TypeVar("T")
 
@@ -18,6 +20,8 @@ T = TypeVar("T")
 _SLOW_CALL = 5.0
 # A read in the host ends without a wait. So that a loop of them starves no other task, one call in this many yields.
 _CALLS_PER_YIELD = 64
+# The seconds for which a cancellation waits for a commit, which a suspended host would delay for ever.
+_CANCEL_DELAY_MAX = 5.0
 
 
 class _Waiters:
@@ -118,3 +122,31 @@ async def finish(call: "_native.Call[T]") -> T:
         # After Ctrl-C, a traceback keeps this frame. It must not keep a lock that the call has taken.
         ended = None
         raise
+
+
+async def finish_before_cancelling(call: "_native.Call[T]") -> T:
+    """As `finish`, but a cancellation waits for the result, and strikes at the caller's next `await`."""
+    loop = asyncio.get_running_loop()
+    waiting = loop.create_task(finish(call))
+    try:
+        return await asyncio.shield(waiting)
+    except asyncio.CancelledError as cancellation:
+        end = loop.time() + _CANCEL_DELAY_MAX
+        while not waiting.done() and loop.time() < end:
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([waiting], timeout=end - loop.time())
+
+        # A task that cancels itself at once would lose its result if it returns without another `await`.
+        loop.call_soon(_cancel_again, asyncio.current_task(), *cancellation.args)
+        if waiting.cancel():
+            raise UnknownOutcome("the pop was cancelled, and its commit got no answer: read the data") from None
+        return waiting.result()
+
+
+def _cancel_again(task: Any, *message: object) -> None:
+    if sys.version_info >= (3, 11):
+        # An `asyncio.timeout` takes its cancellation back when its block ends.
+        if not task.cancelling():
+            return
+        task.uncancel()
+    task.cancel(*message)

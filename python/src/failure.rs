@@ -82,10 +82,6 @@ impl Failure {
         }
     }
 
-    pub(crate) fn is_in_doubt(&self) -> bool {
-        self.class == "UnknownOutcome"
-    }
-
     pub(crate) fn lacks_leader(&self) -> bool {
         self.lacks_leader
     }

@@ -17,7 +17,7 @@ use raftmap::settings::Reads;
 use raftmap::{Clerk, Condition, Error, InternalSpace, Keys, Pair, Transacted, Transaction, Versioned};
 use raftmap_process::fork::ForkGuarded;
 use raftmap_process::held::HeldTasks;
-use tokio::sync::{RwLock, Semaphore};
+use tokio::sync::Semaphore;
 
 use crate::arguments::{Key, RESERVED_KEY_BYTE, Seconds, Ttl, Value};
 use crate::call::{Call, Length, block_on, poll_first};
@@ -57,8 +57,6 @@ pub(crate) struct Shared {
     pub(crate) jobs: TakenJobs,
     /// Has no permits, so a wait for one lasts until [`Handle::close`] closes the semaphore.
     pub(crate) open: Semaphore,
-    /// Each pop holds a read lock until it has its result, or has been undone.
-    pub(crate) pops: Arc<RwLock<()>>,
 }
 
 impl Shared {
@@ -84,7 +82,6 @@ impl Handle {
             leases,
             open: Semaphore::new(0),
             jobs: TakenJobs::default(),
-            pops: Arc::default(),
         };
         Self { shared: Arc::new(shared), prefix: Bytes::new(), is_hidden: false }
     }
@@ -411,18 +408,13 @@ impl Handle {
         self.call(Length::Short, |handle| watch::begin(handle, prefix))
     }
 
-    /// Ends this handle's watches, releases its locks and jobs, and waits for its cancelled pops. The call ends after
-    /// `patience` at the latest. A lock that was not released by then expires after its TTL.
+    /// Ends this handle's watches, and releases its locks and jobs. The call ends after `patience` at the latest.
+    /// A lock that was not released by then expires after its TTL.
     fn close(&self, patience: Seconds) -> Call {
         self.call(Length::Long, async move |handle| {
             handle.shared.open.close();
-            let ended = async {
-                tokio::join!(
-                    handle.shared.leases.release_all(),
-                    handle.shared.jobs.release_all(),
-                    handle.shared.pops.write()
-                )
-            };
+            let ended =
+                async { tokio::join!(handle.shared.leases.release_all(), handle.shared.jobs.release_all()) };
             let _expire_otherwise = tokio::time::timeout(patience.0, ended).await;
             Ok(())
         })

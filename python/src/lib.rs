@@ -22,7 +22,6 @@ mod listing;
 mod lock;
 mod logs;
 mod member;
-mod put_back;
 mod queue;
 mod runtime;
 mod transaction;

@@ -9,12 +9,9 @@
 //! 3. That call polls the transaction again. It returns the next attempt, or `None` once the body's outcome stands.
 
 use std::pin::Pin;
-use std::sync::Arc;
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
-use raftmap::results::WithTtl;
-use raftmap::settings::Reads;
 use raftmap::{Condition, Error};
 use tokio::sync::{mpsc, oneshot};
 
@@ -22,7 +19,6 @@ use crate::arguments::{Key, Seconds, Ttl, Value};
 use crate::call::{Call, Length};
 use crate::failure::Failure;
 use crate::handle::{Handle, value_of};
-use crate::put_back::{Popped, PutBack};
 use crate::queue::{Job, Queue};
 use crate::runtime::Slot;
 
@@ -71,7 +67,7 @@ async fn next_attempt(handle: Handle, mut running: RunningTransaction) -> Result
         biased;
         ended = &mut running.call => ended,
         Some((attempt, verdict)) = running.attempts.recv() => {
-            return Ok(Some(Attempt { handle, open: Slot::new(OpenAttempt { attempt, verdict, running }), pop: Arc::new(Slot::new(None)) }));
+            return Ok(Some(Attempt { handle, open: Slot::new(OpenAttempt { attempt, verdict, running }) }));
         }
     };
 
@@ -89,8 +85,6 @@ async fn next_attempt(handle: Handle, mut running: RunningTransaction) -> Result
 pub(crate) struct Attempt {
     handle: Handle,
     open: Slot<OpenAttempt>,
-    /// The pop that this attempt has committed. The slot is taken once the caller has left.
-    pop: Arc<Slot<Option<PutBack>>>,
 }
 
 struct OpenAttempt {
@@ -166,37 +160,14 @@ impl Attempt {
     }
 
     /// Ends the attempt, whose body has returned or has raised an exception. The call returns the next attempt, if any.
-    /// If the body has only `popped` a key, a cancellation of the call leaves that pair in the map, or puts it back.
-    fn finish(&self, has_raised: bool, popped: Option<Key>) -> PyResult<Call> {
+    fn finish(&self, has_raised: bool) -> PyResult<Call> {
         let OpenAttempt { verdict, running, .. } = self.open.take().ok_or_else(ended_error)?;
         let _is_sent = verdict.send(if has_raised { Err(Stop::Body) } else { Ok(()) });
-        let place = self.pop.clone();
-        Ok(self.handle.call(Length::Short, async move |handle| {
-            let commit = next_attempt(handle.clone(), running);
-            let Some(key) = popped.map(|key| handle.stored(key)) else { return commit.await };
-
-            // If this finds another version than the body did, the commit meets a conflict.
-            let clerk = handle.clerk().with_reads(Reads::Newest);
-            let Some(WithTtl { found, left, .. }) = clerk.get_with_ttl([&key]).await?.pop().flatten() else {
-                return commit.await;
-            };
-            let mut pop =
-                PutBack::new(handle, Box::pin(commit), Popped { key, value: found.value, ttl: left }).await;
-            let ended = pop.commit().await;
-            place.with(|place| place.as_mut().map(|place| place.replace(pop)));
-            ended
-        }))
+        Ok(self.handle.call(Length::Short, |handle| next_attempt(handle, running)))
     }
 
-    /// Notes that the caller gets the pair that this attempt has popped.
-    fn keep(&self) {
-        if let Some(mut pop) = self.pop.take().flatten() {
-            pop.keep();
-        }
-    }
-
-    /// Drops the whole transaction, unless this attempt has ended. Nothing is written, and a pop is undone unless it is kept.
+    /// Drops the whole transaction, unless this attempt has ended. Nothing is written.
     fn abandon(&self) {
-        drop((self.open.take(), self.pop.take()));
+        drop(self.open.take());
     }
 }

@@ -211,21 +211,6 @@ def test_a_job_that_is_dropped_unfinished_warns_and_comes_back(m, name):
     assert not warned
 
 
-def test_ctrl_c_that_is_noticed_after_the_commit_of_a_pop_puts_the_pair_back(m, monkeypatch):
-    def block_until_ctrl_c(call):
-        if (result := call.wait()) is None:
-            raise KeyboardInterrupt
-        return result
-
-    m["key"] = 1
-    monkeypatch.setattr("raftmap._transaction.block", block_until_ctrl_c)
-    with m.watch() as changes:
-        with pytest.raises(KeyboardInterrupt):
-            m.popitem()
-        assert [next(changes).key for _ in range(2)] == ["key", "key"]
-    assert m["key"] == 1
-
-
 async def cancelled_after(steps, awaitable):
     """Cancels `awaitable` after so many steps of the loop. Returns a list with its result, if it has one."""
     task = asyncio.ensure_future(awaitable)
@@ -258,9 +243,59 @@ async def test_a_pop_that_is_cancelled_at_any_step_returns_its_pair_or_leaves_it
 
         cancelled += 1
         handle.close()
-        wait_until(lambda: "key" in m)
         assert m["key"] == steps and m.ttl("key")
     assert cancelled
+
+
+@pytest.fixture
+def at_commit(monkeypatch):
+    """A function that has `action` called on the event loop once a pop waits for its commit."""
+
+    def arrange(action, is_answered=True):
+        async def finish(call):
+            action()
+            await asyncio.sleep(0 if is_answered else LONG)
+            return await real_finish(call)
+
+        real_finish = raftmap._wait.finish
+        monkeypatch.setattr("raftmap._wait.finish", finish)
+
+    return arrange
+
+
+@pytest.mark.parametrize("pop", [lambda m: m.pop("key"), lambda m: m.transact(lambda t: t.pop("key"))])
+async def test_a_pop_that_is_cancelled_in_its_commit_returns_and_is_never_undone(m, at_commit, pop):
+    async def redeem():
+        popped.append(await pop(m.aio))
+        await asyncio.sleep(LONG)
+
+    m["key"], popped = 1, []
+    task = asyncio.ensure_future(redeem())
+    at_commit(task.cancel)
+    with m.watch() as changes:
+        await asyncio.wait([task])
+        m["last"] = 2
+        assert [next(changes).key for _ in range(2)] == ["key", "last"]
+    assert task.cancelled() and popped == [1] and m == {"last": 2}
+
+
+@pytest.mark.skipif(not hasattr(asyncio, "timeout"), reason="needs Python 3.11")
+async def test_a_timeout_during_the_commit_of_a_pop_cancels_nothing_after_its_block(m, at_commit):
+    m["key"] = 1
+    async with asyncio.timeout(None) as timeout:
+        at_commit(lambda: timeout.reschedule(0))
+        assert await m.aio.pop("key") == 1
+    await asyncio.sleep(0.01)
+    assert timeout.expired()
+
+
+async def test_a_cancelled_pop_whose_commit_gets_no_answer_says_so(m, at_commit, monkeypatch):
+    monkeypatch.setattr("raftmap._wait._CANCEL_DELAY_MAX", 0.01)
+    m["key"] = 1
+    task = asyncio.ensure_future(m.aio.pop("key"))
+    at_commit(task.cancel, is_answered=False)
+    with pytest.raises(raftmap.UnknownOutcome):
+        await task
 
 
 def test_the_job_of_a_killed_worker_comes_back_and_its_forked_child_holds_none(tmp_path):
