@@ -71,14 +71,15 @@ impl From<InitError> for Error {
     }
 }
 
-/// Keeps only the cause of a failed load. As after a loop of puts, the rows before the failure are stored.
+/// Keeps only the cause of a failed load, within [`Error::PartlyDone`] if rows were stored.
 impl<E: Into<Box<dyn std::error::Error + Send + Sync>>, P> From<LoadError<E, P>> for Error {
     fn from(error: LoadError<E, P>) -> Self {
-        match error.cause {
+        let cause = match error.cause {
             BulkLoadStopCause::Map(error) => error,
             // The source of the rows may be another map, whose error is then passed on as it is.
             BulkLoadStopCause::Row(error) => error.into().downcast().map_or_else(Self::Other, |error| *error),
-        }
+        };
+        cause.after_writes(error.stored)
     }
 }
 

@@ -49,6 +49,7 @@ from ._errors import (
     JobLost,
     LockLost,
     NotDone,
+    PartlyDone,
     ReadOnly,
     Timeout,
     TooLarge,
@@ -69,9 +70,9 @@ from ._watch import AsyncWatch, Change, Watch
 __all__ = [
     "AsyncFailedJob", "AsyncJob", "AsyncLocking", "AsyncMap", "AsyncQueue", "AsyncTransaction", "AsyncWatch",
     "Backup", "BadValue", "Change", "ChangesMissed", "Codec", "Counts", "Empty", "Error", "FailedJob", "Full",
-    "HistoryLost", "Job", "JobLost", "Lock", "LockLost", "Locking", "Map", "MemberStatus", "NotDone", "Queue",
-    "Quota", "ReadOnly", "Readiness", "Status", "Timeout", "TooLarge", "Transaction", "UnknownOutcome", "Watch",
-    "connect", "init", "new_secret", "start",
+    "HistoryLost", "Job", "JobLost", "Lock", "LockLost", "Locking", "Map", "MemberStatus", "NotDone",
+    "PartlyDone", "Queue", "Quota", "ReadOnly", "Readiness", "Status", "Timeout", "TooLarge", "Transaction",
+    "UnknownOutcome", "Watch", "connect", "init", "new_secret", "start",
 ]  # fmt: skip
 __version__: str = _native.VERSION
 
@@ -92,6 +93,7 @@ for _error in (
     JobLost,
     LockLost,
     NotDone,
+    PartlyDone,
     ReadOnly,
     Timeout,
     TooLarge,

@@ -106,8 +106,7 @@ class AsyncMap(Scope[V]):
         await finish(self._writer().delete_many(list_of_keys(keys)))
 
     async def update(self, rows: "Rows[V]" = (), /, *, ttl: Seconds | None = None, **named: V) -> None:
-        for batch in self._batches(rows, named, ttl):
-            await finish(self._writer().load(batch, ttl))
+        await self._update(rows, named, ttl, finish)
 
     async def clear(self, prefix: str = "") -> None:
         await finish(self._writer().clear(prefix))

@@ -15,7 +15,7 @@ class Error(Exception):
 
 
 class NotDone(Error):
-    """The call had no effect. But of `update`, `delete_many` and `clear`, the earlier batches stay."""
+    """The call had no effect."""
 
     retryable: bool = False
     """Whether the same call may succeed after a pause."""
@@ -23,6 +23,13 @@ class NotDone(Error):
 
 class UnknownOutcome(Error):
     """The write may have been applied, or may be applied later. Read the data before you repeat it."""
+
+
+class PartlyDone(Error):
+    """`update`, `delete_many` or `clear` has failed after some of its writes, which stay. `__cause__` says why."""
+
+    done: int = 0
+    """How many of the call's first keys were stored or removed."""
 
 
 class TooLarge(NotDone, ValueError):
@@ -80,7 +87,7 @@ def warn_caller(message: str) -> None:
     warnings.warn(message, RuntimeWarning, stacklevel=level)
 
 
-def from_rust(class_name: str, message: str, retryable: bool) -> BaseException:
+def from_rust(class_name: str, message: str, retryable: bool, done: int = 0) -> BaseException:
     """Returns the exception to raise for a failure, which the exit may have caused by closing the map."""
     # A daemon thread still runs while the exit closes its map. It ends quietly, without a traceback.
     if exiting.is_set() and threading.current_thread().daemon:
@@ -89,4 +96,13 @@ def from_rust(class_name: str, message: str, retryable: bool) -> BaseException:
     error: Error = globals()[class_name](with_python_names(message))
     if isinstance(error, NotDone):
         error.retryable = retryable
-    return error
+    return partly_done(done, error) if done else error
+
+
+def partly_done(done: int, error: BaseException) -> PartlyDone:
+    """Returns the exception of a call that had changed `done` keys when one of its steps raised `error`."""
+    if isinstance(error, PartlyDone) and error.__cause__:
+        done, error = done + error.done, error.__cause__
+    partly = PartlyDone(f"the call is partly done: it has changed {done} keys, and then failed: {error}")
+    partly.done, partly.__cause__ = done, error
+    return partly

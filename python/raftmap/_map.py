@@ -28,7 +28,7 @@ T = TypeVar("T")
 class Map(Scope[V], Getter[V], MutableMapping[str, V]):
     """A durable dict, ordered by key, that threads and processes share. Times are seconds, or a `timedelta`.
 
-    Each call is atomic, except `update`, `delete_many`, `clear` and iteration. `m[k] += 1` is two calls, so it
+    Each call is atomic, except a large `update`, `delete_many` or `clear`. `m[k] += 1` is two calls, so it
     races: use `incr` or `transact`. A value is a copy, so changing it stores nothing.
     """
 
@@ -124,7 +124,7 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
         return block(self._writer().delete(key))
 
     def delete_many(self, keys: Iterable[str]) -> None:
-        """Removes those of `keys` that exist, about a thousand at a time."""
+        """Removes those of `keys` that exist. The call is atomic if they fit into a transaction, as for `update`."""
         block(self._writer().delete_many(list_of_keys(keys)))
 
     def __delitem__(self, key: str) -> None:
@@ -134,16 +134,17 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
     def update(  # type: ignore[override]  # For a dict, `ttl` would be a key.
         self, rows: "Rows[V]" = (), /, *, ttl: Seconds | None = None, **named: V
     ) -> None:
-        """Stores any number of pairs. Others may see a part of them, and a failure may leave a part.
+        """Stores any number of pairs, atomically if they fit into a transaction: 4,096 pairs and about 1 MiB.
+
+        More take several transactions, so others may see a part of them, and a failure may be `PartlyDone`.
 
         A dict or a list is checked whole before any of it is stored. An iterator is read in constant memory,
         and is checked some thousand rows at a time.
         """
-        for batch in self._batches(rows, named, ttl):
-            block(self._writer().load(batch, ttl))
+        complete(self._update(rows, named, ttl, blocking))
 
     def clear(self, prefix: str = "") -> None:
-        """Removes the keys that begin with `prefix`, in batches. Locks stay held."""
+        """Removes the keys that begin with `prefix`, 1,024 at a time. Locks stay held."""
         block(self._writer().clear(prefix))
 
     def setdefault(self, key: str, default: Any = None, *, ttl: Seconds | None = None) -> V:

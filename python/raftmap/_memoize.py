@@ -15,9 +15,9 @@ from typing import Any, TypeVar, cast
 from ._call_keys import CallKeys, KeyFunction
 from ._descriptions import MEMO_ATTRIBUTE
 from ._errors import Error, warn_caller
-from ._miss import Miss, Wait, blocking, complete, enclosing_misses
+from ._miss import Miss, blocking, complete, enclosing_misses
 from ._results import decode, encode, is_ticket
-from ._scope import MISSING, Scope
+from ._scope import MISSING, Scope, Wait
 from ._values import Seconds
 from ._wait import finish
 

@@ -10,7 +10,7 @@ Two *marks* tell others not to wait: that the last run had no result to store, a
 The steps are coroutines, so that plain and `async` functions share them. With `blocking`, they never suspend.
 """
 
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, TypeVar
@@ -18,11 +18,10 @@ from typing import Any, TypeVar
 from . import _native
 from ._errors import Error
 from ._results import decode, is_ticket, new_ticket
-from ._scope import MISSING, Scope
+from ._scope import MISSING, Scope, Wait
 from ._wait import block
 
 T = TypeVar("T")
-Wait = Callable[["_native.Call[Any]"], Awaitable[Any]]
 
 # How long the others wait after the death of the caller that runs the function.
 _LOCK_TTL = 5.0

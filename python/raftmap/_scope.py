@@ -1,20 +1,22 @@
 """What the blocking and the asyncio face of a map have in common."""
 
 import importlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import ContextVar
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
 from . import _native
 from ._client import Client, Connection
-from ._errors import BadValue, NotDone, ReadOnly
+from ._errors import BadValue, NotDone, PartlyDone, ReadOnly, partly_done
 from ._values import JSON, Codec, Seconds, V, ValuesName, encoding_for
 
 if TYPE_CHECKING:
     from _typeshed import SupportsKeysAndGetItem
 
     Rows = SupportsKeysAndGetItem[str, V] | Iterable[tuple[str, V]]
+
+Wait = Callable[["_native.Call[Any]"], Awaitable[Any]]
 
 # The default of an argument for which `None` is a value.
 MISSING: Any = object()
@@ -150,6 +152,17 @@ class Scope(Generic[V]):
     ) -> dict[str, tuple[V, float | None]]:
         entries = zip(keys, found, strict=True)
         return {key: (self._decode(key, entry[0]), entry[1]) for key, entry in entries if entry}
+
+    async def _update(self, rows: "Rows[V]", named: dict[str, V], ttl: Seconds | None, wait: Wait) -> None:
+        done = 0
+        try:
+            for batch in self._batches(rows, named, ttl):
+                await wait(self._writer().load(batch, ttl))
+                done += len(batch)
+        except (NotDone, PartlyDone) as error:
+            if not done:
+                raise
+            raise partly_done(done, error)  # noqa: B904 - The exception has its cause.
 
     def _batches(
         self, rows: "Rows[V]", named: dict[str, V], ttl: Seconds | None

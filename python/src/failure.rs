@@ -18,6 +18,8 @@ pub(crate) struct Failure {
     unconnected_within: Option<Duration>,
     /// Whether servers have answered the call, but none as the leader.
     lacks_leader: bool,
+    /// The number of keys that a bulk call had changed before it failed.
+    done: u64,
 }
 
 impl Failure {
@@ -29,6 +31,7 @@ impl Failure {
             is_retryable: false,
             unconnected_within: None,
             lacks_leader: false,
+            done: 0,
         }
     }
 
@@ -44,7 +47,10 @@ where
     Error: From<E>,
 {
     fn from(error: E) -> Self {
-        let error = Error::from(error);
+        let (error, done) = match Error::from(error) {
+            Error::PartlyDone { done, cause, .. } => (*cause, done),
+            error => (error, 0),
+        };
         let class = match error {
             _ if error.is_in_doubt() => "UnknownOutcome",
             Error::TooLarge(_) => "TooLarge",
@@ -68,7 +74,7 @@ where
         let unconnected_within =
             if let Error::NotConnected { deadline, .. } = error { Some(deadline) } else { None };
         let lacks_leader = matches!(error, Error::NoLeader);
-        Self { class, message, is_retryable: error.is_retryable(), unconnected_within, lacks_leader }
+        Self { class, message, is_retryable: error.is_retryable(), unconnected_within, lacks_leader, done }
     }
 }
 
@@ -77,7 +83,9 @@ impl Failure {
     /// servers that refuse this client's identity, but it reports a refusal at once. No retry mends a refusal.
     pub(crate) fn after(self, time: Duration) -> Self {
         match self.unconnected_within {
-            Some(deadline) if time < deadline / 2 => Self::new("NotDone", self.message),
+            Some(deadline) if time < deadline / 2 => {
+                Self { done: self.done, ..Self::new("NotDone", self.message) }
+            }
             _ => self,
         }
     }
@@ -88,7 +96,7 @@ impl Failure {
 
     /// Creates the exception.
     pub(crate) fn into_exception(self, py: Python<'_>) -> PyErr {
-        let arguments = (self.class, self.message, self.is_retryable);
+        let arguments = (self.class, self.message, self.is_retryable, self.done);
         match call_python(py, || py.import("raftmap._errors")?.call_method1("from_rust", arguments)) {
             Ok(exception) => PyErr::from_value(exception),
             Err(error) => error,

@@ -13,7 +13,7 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use raftmap::cluster::Monitor;
 use raftmap::results::{Bytes, WithTtl};
-use raftmap::settings::Reads;
+use raftmap::settings::{Limits, Reads};
 use raftmap::{Clerk, Condition, Error, InternalSpace, Keys, Pair, Transacted, Transaction, Versioned};
 use raftmap_process::fork::ForkGuarded;
 use raftmap_process::held::HeldTasks;
@@ -30,9 +30,14 @@ use crate::{cull, member, transaction, watch};
 
 /// The most keys that one read can name.
 const KEYS_PER_READ: usize = 1_024;
-/// The most steps in one transaction of a bulk write, and more than the bytes that each adds to its key.
+/// The most steps in any transaction.
+const STEPS_MAX: usize = 4_096;
+/// The most steps in one of the several transactions of a bulk delete, and more than the bytes that each adds to its key.
 const STEPS_PER_TRANSACTION: usize = 1_024;
 const STEP_OVERHEAD_BYTES: usize = 32;
+
+/// A key as the map stores it, and its value.
+type Row = (Vec<u8>, Vec<u8>);
 
 /// The keys under one prefix of a connection.
 #[pyclass(frozen, module = "raftmap._native")]
@@ -339,12 +344,20 @@ impl Handle {
         let rows = Vec::from_iter(keys.into_iter().map(|key| (self.stored(key), Vec::new())));
         self.call(Length::Short, async move |handle| {
             let clerk = handle.clerk();
-            check_rows(clerk, &rows).await?;
+            let limits = clerk.limits().await?;
+            check_rows(&limits, &rows)?;
+            let deletes =
+                |rows: &[Row]| rows.iter().fold(Transaction::new(), |all, (key, _)| all.delete(key));
+            if apply_if_it_fits(clerk, &limits, &rows, deletes).await? {
+                return Ok(());
+            }
 
             let longest = rows.iter().map(|(key, _)| key.len()).max().unwrap_or(0);
-            let fitting = clerk.limits().await?.value_bytes as usize / (longest + STEP_OVERHEAD_BYTES);
+            let fitting = limits.value_bytes as usize / (longest + STEP_OVERHEAD_BYTES);
+            let mut done = 0;
             for part in rows.chunks(fitting.clamp(1, STEPS_PER_TRANSACTION)) {
-                clerk.apply(part.iter().fold(Transaction::new(), |all, (key, _)| all.delete(key))).await?;
+                clerk.apply(deletes(part)).await.map_err(|error| error.after_writes(done))?;
+                done += part.len() as u64;
             }
             Ok(())
         })
@@ -354,16 +367,28 @@ impl Handle {
         self.call(Length::Short, async |handle| Ok(handle.clerk().delete_all(handle.range(prefix)).await?))
     }
 
-    /// Stores one batch of a bulk load. If a row is outside the map's limits, no row of the batch is stored.
+    /// Stores one batch of a bulk load, in one transaction if it fits. If a row is outside the map's limits, none is stored.
     fn load(&self, rows: Vec<(Key, Value)>, ttl: Option<Ttl>) -> Call {
         let rows = Vec::from_iter(rows.into_iter().map(|(key, value)| (self.stored(key), value.0)));
         self.call(Length::Short, async move |handle| {
             let clerk = handle.clerk();
-            check_rows(clerk, &rows).await?;
-            match ttl {
-                Some(Ttl(ttl)) => Ok(clerk.load_for(rows, ttl).await?),
-                None => Ok(clerk.load(rows).await?),
+            let limits = clerk.limits().await?;
+            check_rows(&limits, &rows)?;
+            let put = |all: Transaction, (key, value): &Row| match ttl {
+                Some(Ttl(ttl)) => all.put_for(key, value, ttl),
+                None => all.put(key, value),
+            };
+            if apply_if_it_fits(clerk, &limits, &rows, |rows| rows.iter().fold(Transaction::new(), put))
+                .await?
+            {
+                return Ok(());
             }
+
+            match ttl {
+                Some(Ttl(ttl)) => clerk.load_for(rows, ttl).await?,
+                None => clerk.load(rows).await?,
+            };
+            Ok(())
         })
     }
 
@@ -461,15 +486,30 @@ async fn count_by_subtraction(clerk: &Clerk) -> Result<Option<u64>, Error> {
     Ok((clerk.read_index().await? == index).then(|| all.saturating_sub(reserved)))
 }
 
+/// Applies the `steps` of all `rows` in one transaction. Returns false, and changes nothing, if they do not fit into one.
+async fn apply_if_it_fits(
+    clerk: &Clerk,
+    limits: &Limits,
+    rows: &[Row],
+    steps: impl FnOnce(&[Row]) -> Transaction,
+) -> Result<bool, Error> {
+    let bytes: usize = rows.iter().map(|(key, value)| key.len() + value.len()).sum();
+    if rows.is_empty() || rows.len() > STEPS_MAX || bytes > (limits.key_bytes + limits.value_bytes) as usize {
+        return Ok(false);
+    }
+    match clerk.apply(steps(rows)).await {
+        Err(Error::TooLarge(_)) => Ok(false),
+        applied => applied.map(|_| true),
+    }
+}
+
 /// Fails if the map would refuse one of `rows` for its length.
-async fn check_rows(clerk: &Clerk, rows: &[(Vec<u8>, Vec<u8>)]) -> Result<(), Failure> {
+fn check_rows(limits: &Limits, rows: &[Row]) -> Result<(), Failure> {
     /// How much of a key an error quotes.
     const QUOTED_BYTES: usize = 80;
 
-    let limits = clerk.limits().await?;
     let (key_max, value_max) = (limits.key_bytes as usize, limits.value_bytes as usize);
-    let is_refused =
-        |(key, value): &&(Vec<u8>, Vec<u8>)| !(1..=key_max).contains(&key.len()) || value.len() > value_max;
+    let is_refused = |(key, value): &&Row| !(1..=key_max).contains(&key.len()) || value.len() > value_max;
     let Some((key, value)) = rows.iter().find(is_refused) else { return Ok(()) };
 
     let quoted = key.get(..QUOTED_BYTES).unwrap_or(key).escape_ascii();

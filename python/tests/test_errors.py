@@ -59,6 +59,7 @@ def test_each_exception_has_its_documented_bases_and_survives_a_pickle():
         "Error": (Exception,),
         "NotDone": (raftmap.Error,),
         "UnknownOutcome": (raftmap.Error,),
+        "PartlyDone": (raftmap.Error,),
         "LockLost": (raftmap.Error,),
         "ChangesMissed": (raftmap.Error,),
         "BadValue": (raftmap.Error, ValueError),
@@ -327,3 +328,39 @@ def test_too_long_a_range_in_a_transaction_advises_nothing_that_only_rust_has(m)
         with pytest.raises(raftmap.TooLarge) as raised:
             m.transact(lambda t, limit=limit: t.items(limit=limit))
         assert not RUST_NAMES.search(str(raised.value)), raised.value
+
+
+def test_a_bulk_write_at_the_quota_does_nothing_or_says_how_much_it_has_done(tmp_path, face):
+    with raftmap.open(tmp_path) as m:
+        m["order"] = "open"
+        subprocess.run([sys.executable, "-m", "raftmap", "quota", "200KiB", "--dir", tmp_path], check=True)
+        for count in 1, 4000:
+            with pytest.raises(raftmap.Full):
+                face(m).update({"order": "paid", "receipt": "r" * 300_000} | dict.fromkeys(map(str, range(count))))
+            assert m == {"order": "open"}
+
+        with pytest.raises(raftmap.PartlyDone, match="quota") as raised:
+            face(m).update({f"{number:04}": 0 for number in range(5000)})
+        assert isinstance(raised.value.__cause__, raftmap.Full)
+        assert list(m) == [*(f"{number:04}" for number in range(raised.value.done)), "order"]
+
+
+def test_an_update_counts_its_earlier_batches_when_a_later_one_is_refused(m, either, monkeypatch):
+    def rows_of_a_closed_map():
+        yield from dict.fromkeys("abc").items()
+        raise raftmap.NotDone("the map is closed")
+
+    with_empty_key = ((key, None) for key in ["a", "b", "c", ""])
+    monkeypatch.setattr("raftmap._scope._BATCH_ROWS", 2)
+    for rows, cause in (with_empty_key, raftmap.TooLarge), (rows_of_a_closed_map(), raftmap.NotDone):
+        with pytest.raises(raftmap.PartlyDone) as raised:
+            either.update(rows)
+        assert (raised.value.done, type(raised.value.__cause__), list(m)) == (2, cause, ["a", "b"])
+
+
+def test_a_delete_many_that_fits_into_a_transaction_is_one(m, either):
+    keys = [*map(str, range(300)), "k" * 4000]
+    m.update(dict.fromkeys(keys))
+    with m.watch() as changes:
+        either.delete_many(keys)
+        assert len({changes.next(PATIENCE).version for _ in keys}) == 1

@@ -26,15 +26,14 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The reason why a call failed. Each variant needs a different reaction.
 ///
-/// After any variant except [`Unknown`](Error::Unknown), [`SessionExpired`](Error::SessionExpired) and
-/// [`Unfinished`](Error::Unfinished), the call definitely had no effect. For a call of many writes, such as
-/// [`load`](crate::Clerk::load), this guarantee covers only the write that failed.
+/// After any variant except [`Unknown`](Error::Unknown), [`SessionExpired`](Error::SessionExpired),
+/// [`PartlyDone`](Error::PartlyDone) and [`Unfinished`](Error::Unfinished), the call definitely had no effect.
 ///
 /// `?` converts the crate's other errors into this one, so `fn main() -> raftmap::Result<()>` can open, use and close a
 /// map. An error that `main` returns prints its message after its fields.
 ///
-/// An error that wraps a call's error, such as `LoadError`, converts to the wrapped error, so an unknown outcome is
-/// still reported as unknown. Other errors, such as `StartError`, become `Error::Other`, whose `downcast` returns the
+/// An error that wraps a call's error, such as `LoadError`, converts to the wrapped error, or to `PartlyDone` if rows
+/// were stored. Other errors, such as `StartError`, become `Error::Other`, whose `downcast` returns the
 /// original. `Error::limit` identifies the limit that a call reached, such as a full session table.
 #[apply(debug_with_message)]
 #[derive(thiserror::Error)]
@@ -372,6 +371,17 @@ pub enum Error {
         /// Why the value cannot be decoded.
         why: String,
     },
+    /// A call of many writes, such as [`delete_all`](crate::Clerk::delete_all), has failed after some of them. Those
+    /// stay. If the outcome of the failed write is unknown, the call returns that write's error instead.
+    #[error("the call is partly done: it has changed {done} keys, and then failed")]
+    #[non_exhaustive]
+    PartlyDone {
+        /// The number of keys that were stored or removed.
+        done: u64,
+        /// Why the call has ended.
+        #[source]
+        cause: Box<Error>,
+    },
 }
 
 /// Which limit a call reached, for callers that handle each limit differently.
@@ -474,6 +484,7 @@ impl Error {
             | Self::ClaimLost { .. }
             | Self::JobLost
             | Self::BadJob { .. }
+            | Self::PartlyDone { .. }
             | Self::SnapshotExpired
             | Self::Unmet { .. }
             | Self::NotSent
@@ -487,20 +498,23 @@ impl Error {
         }
     }
 
-    /// Returns whether the write that ended with this error may have been applied, or may still be applied. Repeating
-    /// the call would be a second write, so [resolve](Pending::resolve) the write or read the data instead.
+    /// Returns whether the write that ended with this error may have been applied, perhaps in part, or may still be
+    /// applied. Repeating the call would be a second write, so [resolve](Pending::resolve) the write or read the data instead.
     ///
     /// To ask this about another of the crate's error types, convert that error with `Error::from` first.
     pub fn is_in_doubt(&self) -> bool {
         match self.call_error_within() {
             Some(inner) => inner.is_in_doubt(),
-            None => matches!(self, Self::Unknown(_) | Self::SessionExpired | Self::Unfinished(_)),
+            None => matches!(
+                self,
+                Self::Unknown(_) | Self::SessionExpired | Self::Unfinished(_) | Self::PartlyDone { .. }
+            ),
         }
     }
 
     /// Returns whether the call had no effect, and the same call on the same handle may succeed after a pause, without
     /// any change by the program. Limit the number of retries: a full disk or a wrong address lasts until a person
-    /// acts. A bulk call keeps the rows that it has stored before the error.
+    /// acts.
     ///
     /// ```
     /// # fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
@@ -518,6 +532,13 @@ impl Error {
             Self::NotSent => true,
             _ => self.is_transient(),
         }
+    }
+
+    /// Returns the error of a call that has changed `done` keys before it met this error.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn after_writes(self, done: u64) -> Self {
+        if done == 0 || self.is_in_doubt() { self } else { Self::PartlyDone { done, cause: Box::new(self) } }
     }
 
     /// Returns the error of the client call that caused an [`Other`](Self::Other) error, such as a failed backup.

@@ -278,7 +278,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         self.check(Access::Read, || keys.clone()).await?;
         let deleted = self.clerk.delete_all(keys).await?;
         if is_all {
-            self.remove_record().await?;
+            self.remove_record().await.map_err(|error| crate::Error::from(error).after_writes(deleted))?;
         }
         Ok(deleted)
     }

@@ -37,8 +37,40 @@ fn a_failed_put_many_has_a_result_for_each_pair_that_it_consumed() {
         assert_eq!(failed.results.iter().position(Result::is_err), Some(failed.failed));
         let stored = taken.into_iter().zip(&failed.results).filter(|(_, result)| result.is_ok());
         assert_eq!(all_pairs(&map), Vec::from_iter(BTreeMap::from_iter(stored.map(|(pair, _)| pair))));
-        assert!(matches!(failed.into(), Error::QuotaExceeded { .. }));
+        let stored = failed.results.iter().flatten().count() as u64;
+        assert_stopped_at_quota_after(failed.into(), stored);
     }
+}
+
+fn assert_stopped_at_quota_after(error: Error, stored: u64) {
+    assert!(error.is_in_doubt() && !error.is_retryable(), "{error:?}");
+    let Error::PartlyDone { done, cause, .. } = error else { panic!("{error:?}") };
+    assert!(done == stored && matches!(*cause, Error::QuotaExceeded { .. }), "{done}: {cause:?}");
+}
+
+#[test]
+fn a_failed_load_converts_to_an_error_without_effect_only_if_it_has_stored_nothing() {
+    let (map, _dir) = open_temporary_map();
+    map.set_quota(Some(20_000)).unwrap();
+    let failed = map.load(rows(1_000)).unwrap_err();
+    assert_stopped_at_quota_after(failed.into(), map.len().unwrap());
+    let failed = map.load([("large", [0; 1_000])]).unwrap_err();
+    assert!(matches!(failed.into(), Error::QuotaExceeded { .. }));
+}
+
+#[tokio::test]
+async fn a_delete_all_that_fails_after_its_first_transaction_says_so() {
+    let node = raftmap::Node::temporary().await.unwrap();
+    node.load(rows(3_000)).await.unwrap();
+    let map = node.clerk();
+    let mut deleting = std::pin::pin!(map.delete_all(Keys::all()));
+
+    // The call goes on only when it is polled, so its first transaction ends before the close.
+    let first = std::future::poll_fn(|context| std::task::Poll::Ready(deleting.as_mut().poll(context)));
+    assert!(first.await.is_pending());
+    support::eventually("the first transaction", async || map.len().await.unwrap() < 3_000).await;
+    node.shutdown().await.unwrap();
+    assert!(matches!(deleting.await, Err(Error::PartlyDone { done: 1_024, .. })));
 }
 
 #[test]

@@ -40,12 +40,12 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`commit`](Self::commit), for the transaction that failed. Earlier ones are applied; a retry removes the
-    /// rest.
+    /// As [`commit`](Self::commit), or [`Error::PartlyDone`] once keys have been removed. A retry removes the rest.
     #[doc(alias("clear"))]
     pub async fn delete_all(&self, keys: Keys) -> Result<u64> {
         let mut removed = 0;
-        self.delete_all_counting(keys, &mut removed).await.map(|()| removed)
+        self.delete_all_counting(keys, &mut removed).await.map_err(|error| error.after_writes(removed))?;
+        Ok(removed)
     }
 
     /// As [`delete_all`](Self::delete_all). `removed` counts the keys that are known to be removed, also after an

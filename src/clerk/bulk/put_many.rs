@@ -56,16 +56,18 @@ impl std::error::Error for PutManyError {
     }
 }
 
-/// Converts to the first error that leaves an outcome unknown, or else to the first error other than `NotSent`. As
-/// after a loop of puts, other pairs may be stored.
+/// Converts to the first error that leaves an outcome unknown, or else to the first error other than `NotSent`. The
+/// latter comes within [`Error::PartlyDone`] if other pairs are stored.
 impl From<PutManyError> for Error {
     fn from(failure: PutManyError) -> Self {
+        let stored = failure.results.iter().flatten().count();
         let errors = failure.results.into_iter().filter_map(Result::err);
         // Rank unknown outcomes first and `NotSent` last, as `false` sorts before `true`. Among equals, the earliest
         // error wins.
         errors
             .min_by_key(|error| (!error.is_in_doubt(), matches!(error, Self::NotSent)))
             .unwrap_or(Self::NotSent)
+            .after_writes(stored as u64)
     }
 }
 

@@ -106,6 +106,7 @@ async fn errors_with_a_source() -> Vec<Box<dyn AnyError>> {
     let limits =
         raftmap_net::TransportLimits { idle: Duration::ZERO, ..raftmap_net::TransportLimits::default() };
     vec![
+        Box::new(Error::NoSpace.after_writes(7)),
         Box::new(identity()),
         Box::new(open()),
         Box::new(store()),

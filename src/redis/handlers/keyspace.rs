@@ -109,7 +109,7 @@ pub(in crate::redis) async fn flush_database(clerk: &Clerk, command: &RedisComma
         return Err(syntax_error());
     }
 
-    clerk.delete_all(Keys::all()).await.map_err(partial_delete_error)?;
+    clerk.delete_all_counting(Keys::all(), &mut 0).await.map_err(partial_delete_error)?;
     Ok(OK_REPLY)
 }
 
