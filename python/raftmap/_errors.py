@@ -93,7 +93,8 @@ def from_rust(class_name: str, message: str, retryable: bool, done: int = 0) -> 
     if exiting.is_set() and threading.current_thread().daemon:
         return SystemExit()
 
-    error: Error = globals()[class_name](with_python_names(message))
+    kind = RuntimeError if class_name == "RuntimeError" else globals()[class_name]
+    error: Exception = kind(with_python_names(message))
     if isinstance(error, NotDone):
         error.retryable = retryable
     return partly_done(done, error) if done else error

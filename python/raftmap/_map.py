@@ -171,6 +171,8 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
 
         `body` runs again if what it read has changed. If it raises, nothing is written. With `holding`,
         nothing is written and `LockLost` is raised unless that lock is still held at the commit.
+
+        `body` must use this map only through its transaction. Any other call raises `RuntimeError`.
         """
         return transact(self, body, holding)
 

@@ -39,7 +39,7 @@ class Memo:
         key = self.keys.key_for(args, kwargs)
         if key is None:
             return self._function(*args, **kwargs)
-        result = decode(self.scope._encoding, self.scope._reader().hidden().get_blocking(key))
+        result = decode(self.scope._encoding, self.scope._handle().hidden().get_blocking(key))
         if result is not MISSING:
             return result
 
@@ -65,7 +65,7 @@ class Memo:
         key = self.keys.key_for(args, kwargs)
         if key is None:
             return await self._function(*args, **kwargs)
-        result = decode(self.scope._encoding, await finish(self.scope._reader().hidden().get(key)))
+        result = decode(self.scope._encoding, await finish(self.scope._handle().hidden().get(key)))
         if result is not MISSING:
             return result
 

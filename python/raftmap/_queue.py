@@ -49,9 +49,9 @@ class BaseQueue(Generic[V]):
     def __repr__(self) -> str:
         return f"<raftmap.{type(self).__name__} {self._name!r} of {self._scope!r}>"
 
-    def _reader(self) -> _native.Queue:
+    def _handle(self) -> _native.Queue:
         # A forked child has another connection.
-        handle, opened = self._scope._reader(), self._opened
+        handle, opened = self._scope._handle(), self._opened
         if opened is None or opened[0] is not self._scope._client.handle:
             opened = self._opened = (
                 self._scope._client.handle,
@@ -59,9 +59,13 @@ class BaseQueue(Generic[V]):
             )
         return opened[1]
 
+    def _reader(self) -> _native.Queue:
+        self._scope._reader()
+        return self._handle()
+
     def _writer(self) -> _native.Queue:
         self._scope._writer()
-        return self._reader()
+        return self._handle()
 
     def _encode(self, value: V) -> bytes:
         return self._scope._encoding.dumps(value)

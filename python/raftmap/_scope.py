@@ -7,7 +7,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
 from . import _native
-from ._client import Client, Connection
+from ._client import Client
 from ._errors import BadValue, NotDone, PartlyDone, ReadOnly, partly_done
 from ._values import JSON, Codec, Seconds, V, ValuesName, encoding_for
 
@@ -24,10 +24,8 @@ MISSING: Any = object()
 _BATCH_ROWS = 16_384
 _BATCH_BYTES = 8 << 20
 
-running_attempts: ContextVar[tuple[tuple[Connection, _native.Attempt], ...]] = ContextVar(
-    "running_attempts", default=()
-)
-"""The transactions whose bodies this thread or task is in, each with its map."""
+running_attempts: ContextVar[tuple[_native.Attempt, ...]] = ContextVar("running_attempts", default=())
+"""The transactions whose bodies this thread or task is in."""
 
 
 class Backup(NamedTuple):
@@ -75,13 +73,21 @@ class Scope(Generic[V]):
     def __repr__(self) -> str:
         return f"<raftmap.{type(self).__name__} of {self._client.place!r}, prefix={self._prefix!r}>"
 
+    def _handle(self) -> _native.Handle:
+        """As `_reader`, but also in the body of a transaction."""
+        return (self._client.handle or self._client.connect()).within(self._prefix)
+
     def _reader(self) -> _native.Handle:
+        if running_attempts.get() and self._is_within_transaction():
+            raise RuntimeError(
+                "the body of a transaction must read and write through the transaction that it was given, and "
+                "not through the map: pass the transaction on, or make this call before or after it"
+            )
         handle = self._client.handle or self._client.connect()
         return handle.within(self._prefix) if self._prefix else handle
 
     def _writer(self) -> _native.Handle:
         self._refuse_if_read_only()
-        self._refuse_within_transaction()
         return self._reader()
 
     def _observer(self) -> _native.Observer:
@@ -97,15 +103,7 @@ class Scope(Generic[V]):
             raise ReadOnly("this map was opened with read_only=True: open it without that to write")
 
     def _is_within_transaction(self) -> bool:
-        attempts = running_attempts.get()
-        return any(of is self._client.connection() and attempt.is_open() for of, attempt in attempts)
-
-    def _refuse_within_transaction(self) -> None:
-        if running_attempts.get() and self._is_within_transaction():
-            raise RuntimeError(
-                "the body of a transaction may run more than once, so it must write through the transaction "
-                "that it was given, and not through the map"
-            )
+        return any(attempt.forbids(self._handle()) for attempt in running_attempts.get())
 
     def _counter(self) -> _native.Handle:
         if self._encoding is not JSON:
@@ -121,7 +119,7 @@ class Scope(Generic[V]):
 
     def _next_page(self, listing: _native.Listing) -> "_native.Call[tuple[list[tuple[str, bytes]], bool]]":
         # This raises if the map has been closed meanwhile.
-        self._reader()
+        self._handle()
         return listing.next_page()
 
     def _longer_prefix(self, prefix: str) -> str:

@@ -51,7 +51,7 @@ class _Writes(Generic[V]):
         self._scope._refuse_if_read_only()
         if not isinstance(queue, BaseQueue):
             raise TypeError(f"push takes the result of `m.queue(name)` first, not a {type(queue).__name__}")
-        self._attempt.push(queue._reader(), queue._encode(value), delay)
+        self._attempt.push(queue._handle(), queue._encode(value), delay)
 
     def done(self, job: BaseJob[Any]) -> None:
         """Removes `job` with the commit. If it is no longer this worker's, `transact` raises `JobLost`."""
@@ -75,7 +75,7 @@ class Transaction(_Writes[V]):
         return self.get_many([key]).get(key, default)
 
     def get_many(self, keys: Iterable[str]) -> dict[str, V]:
-        """Reads up to 1,024 keys at once. Each read checks the earlier ones again, so many reads are slow."""
+        """Reads up to 1,024 keys with one request."""
         keys = list_of_keys(keys)
         return self._scope._decode_found(keys, block(self._attempt.get_many(keys)))
 
@@ -153,19 +153,17 @@ class _Run:
         native_lock = holding._native_lock() if holding else None
         if holding and not native_lock:
             raise LockLost("the lock has been released, so nothing was written: take the lock again")
-        scope._refuse_within_transaction()
 
         self.next_attempt = scope._reader().transact(native_lock)
         self.result: Any = None
         self.error: Exception | None = None
-        self._connection = scope._client.connection()
-        self._outer_attempts = tuple(outer for outer in running_attempts.get() if outer[1].is_open())
+        self._outer_attempts = tuple(outer for outer in running_attempts.get() if outer.is_open())
         self._attempt: _native.Attempt | None = None
 
     def begin(self, attempt: _native.Attempt) -> None:
         self._attempt = attempt
         self.error = None
-        running_attempts.set((*self._outer_attempts, (self._connection, attempt)))
+        running_attempts.set((*self._outer_attempts, attempt))
 
     def outcome(self) -> Any:
         if self.error is not None:

@@ -54,6 +54,7 @@ where
         let class = match error {
             _ if error.is_in_doubt() => "UnknownOutcome",
             Error::TooLarge(_) => "TooLarge",
+            Error::InsideTransaction => "RuntimeError",
             Error::JobLost => "JobLost",
             Error::ReadOnly => "ReadOnly",
             Error::HistoryLost { .. } => "HistoryLost",

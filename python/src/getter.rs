@@ -1,7 +1,8 @@
 //! `Map.get` and `m[key]`, as a base class of Python's `Map`.
 //!
 //! A read in the host takes about as long as the call of a Python function. So these two methods are native. They use the
-//! attributes of `Scope` in `python/raftmap/_scope.py`, and call its methods only to connect, for a prefix, and to decode a value.
+//! attributes of `Scope` in `python/raftmap/_scope.py`, and call its methods only to connect, for a prefix, beside a
+//! transaction, and to decode a value.
 
 use pyo3::exceptions::PyKeyError;
 use pyo3::intern;
@@ -10,6 +11,7 @@ use pyo3::types::{PyBytes, PyTuple};
 
 use crate::exit::call_python;
 use crate::handle::Handle;
+use crate::transaction;
 
 type Object<'py> = Bound<'py, PyAny>;
 
@@ -47,7 +49,7 @@ fn read<'py>(scope: &Object<'py>, key: &Object<'py>) -> PyResult<Option<Object<'
     let py = scope.py();
     let mut handle = scope.getattr(intern!(py, "_client"))?.getattr(intern!(py, "handle"))?;
     let is_connected = handle.cast::<Handle>().is_ok_and(|handle| handle.get().__bool__());
-    if !is_connected || scope.getattr(intern!(py, "_prefix"))?.is_truthy()? {
+    if !is_connected || transaction::is_any_running() || scope.getattr(intern!(py, "_prefix"))?.is_truthy()? {
         handle = call_python(py, || scope.call_method0(intern!(py, "_reader")))?;
     }
 

@@ -9,6 +9,7 @@
 //! 3. That call polls the transaction again. It returns the next attempt, or `None` once the body's outcome stands.
 
 use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
@@ -21,6 +22,15 @@ use crate::failure::Failure;
 use crate::handle::{Handle, value_of};
 use crate::queue::{Job, Queue};
 use crate::runtime::Slot;
+
+/// The number of transactions that are running in this process.
+static RUNNING: AtomicUsize = AtomicUsize::new(0);
+
+/// Returns whether the caller may be in a transaction's body. This is cheaper than asking Python.
+#[inline]
+pub(crate) fn is_any_running() -> bool {
+    RUNNING.load(Ordering::Relaxed) > 0
+}
 
 /// Why a transaction has not committed.
 enum Stop {
@@ -44,6 +54,12 @@ struct RunningTransaction {
     attempts: mpsc::UnboundedReceiver<(raftmap::Attempt, Verdict)>,
 }
 
+impl Drop for RunningTransaction {
+    fn drop(&mut self) {
+        RUNNING.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 /// Begins a transaction that commits only under `condition`, and returns its first attempt.
 pub(crate) async fn begin(handle: Handle, condition: Option<Condition>) -> Result<Option<Attempt>, Failure> {
     let (sender, attempts) = mpsc::unbounded_channel();
@@ -58,6 +74,7 @@ pub(crate) async fn begin(handle: Handle, condition: Option<Condition>) -> Resul
 
     let clerk = handle.clerk().clone();
     let call = Box::pin(async move { clerk.transact(body).await });
+    RUNNING.fetch_add(1, Ordering::Relaxed);
     next_attempt(handle, RunningTransaction { call, attempts }).await
 }
 
@@ -109,6 +126,11 @@ fn ended_error() -> PyErr {
 impl Attempt {
     fn is_open(&self) -> bool {
         self.attempt().is_ok()
+    }
+
+    /// Returns whether the body is still running, and `handle` belongs to its map.
+    fn forbids(&self, handle: &Handle) -> bool {
+        self.attempt().is_ok_and(|attempt| attempt.forbids(handle.clerk()))
     }
 
     fn get_many(&self, keys: Vec<Key>) -> PyResult<Call> {

@@ -1,9 +1,10 @@
 """Transactions with a plain body, through both faces. test_asyncio.py has those with an `async def` body."""
 
+import asyncio
 from contextlib import suppress
 
 import pytest
-from conftest import LONG, MIB, PATIENCE, in_thread, in_threads
+from conftest import LONG, MIB, PATIENCE, in_thread, in_threads, started_members
 
 import raftmap
 
@@ -14,7 +15,7 @@ def test_the_writes_appear_together_after_the_body_and_its_result_is_returned(m,
     def transfer(t):
         t["alice"] -= 10
         t["bob"] += 10
-        assert m == {"alice": 100, "bob": 0}
+        assert in_thread(m.get_many, ["alice", "bob"])() == {"alice": 100, "bob": 0}
         return t["bob"]
 
     assert either.transact(transfer) == 10
@@ -161,9 +162,38 @@ def test_a_body_may_not_write_through_any_handle_of_its_map(m, either, open_hand
     ]
 
     for write in writes:
-        with pytest.raises(RuntimeError, match="must write through the transaction"):
+        with pytest.raises(RuntimeError, match="must read and write through the transaction"):
             either.transact(lambda _, write=write: write())
     assert m == {"old": 1}
+
+
+def test_a_body_may_not_read_through_any_handle_of_its_map(m, either, open_handle):
+    reads = [
+        lambda m: m["a"],
+        lambda m: m.get("a"),
+        lambda m: "a" in m,
+        lambda m: m.get_many(["a"]),
+        lambda m: m.get_with_ttl(["a"]),
+        lambda m: list(m.items()),
+        lambda m: m.queue("jobs").counts(),
+        lambda m: asyncio.run(m.aio.get("a")),
+        len,
+    ]
+    for handle in m, m.within("p/"), open_handle(values="bytes"):
+        for read in reads:
+            with pytest.raises(RuntimeError, match="must read and write through the transaction"):
+                either.transact(lambda _, read=read, handle=handle: read(handle))
+
+
+def test_a_body_may_not_use_another_connection_to_its_cluster(tmp_path):
+    with started_members(tmp_path, 1, timeout=PATIENCE) as (members, secret, [member]):
+        raftmap.init(members, identity=secret)
+        with raftmap.connect(list(members.values()), identity=secret, timeout=PATIENCE) as client:
+            # The client knows its cluster only from its first call on.
+            for _ in range(2):
+                with pytest.raises(RuntimeError, match="through the transaction"):
+                    member.transact(lambda t: t.set("a", client.get("a", 0) + 1))
+            assert not member
 
 
 def test_a_body_may_write_to_another_map(m, tmp_path):

@@ -22,6 +22,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use super::runtime::BlockingRuntime;
+use crate::clerk::Body;
 use crate::results::PushedKey;
 use crate::{Clerk, Condition, Error, Keys, Pair, Result, Versioned};
 
@@ -136,7 +137,7 @@ impl BlockingRuntime {
             let Some(attempt) = self.wait_with_timers_may_run_replica(step)? else { return Ok(()) };
 
             // Run the closure outside the wait, and leave its outcome for the async body.
-            let is_ok = body(attempt);
+            let is_ok = Body::of(&attempt).run(|| body(attempt));
             mailbox.swap(Mail::Ran { is_ok });
         }
     }

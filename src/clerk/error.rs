@@ -382,6 +382,13 @@ pub enum Error {
         #[source]
         cause: Box<Error>,
     },
+    /// The body of [`Clerk::transact`](crate::Clerk::transact) has used its map other than through its
+    /// [`Attempt`](crate::Attempt). Such a read could lose an update, and such a write could be repeated.
+    #[error(
+        "the body of a transaction must read and write through the transaction that it was given, and not through the map: \
+         pass the transaction on, or make this call before or after it"
+    )]
+    InsideTransaction,
 }
 
 /// Which limit a call reached, for callers that handle each limit differently.
@@ -493,6 +500,7 @@ impl Error {
             | Self::NodeFailed { .. }
             | Self::Damaged { .. }
             | Self::OtherMap
+            | Self::InsideTransaction
             | Self::HistoryLost { .. }
             | Self::ClusterChanged => false,
         }

@@ -113,6 +113,7 @@ pub use self::read_snapshot::Snapshot;
 pub(crate) use self::restarts::Restarts;
 pub use self::single_keys::{Compared, Written};
 pub use self::transaction::attempt::Attempt;
+pub(crate) use self::transaction::attempt::body::Body;
 pub use self::transaction::turn::Turn;
 pub use self::transaction::write_set::PushedKey;
 pub use self::watch::cursor::{Change, Event, Update, View};
@@ -199,6 +200,8 @@ pub struct Clerk {
     prefix: Bytes,
     /// Whether the library has made this handle for itself, so that it may write internal keys.
     is_internal: bool,
+    /// Whether the handle works in the body of a transaction of its own map.
+    is_allowed_in_bodies: bool,
     /// The cluster to which this handle is bound, identified by the number of times that the client had changed cluster
     /// before. The handle's calls fail once the client has left that cluster. If `None`, the handle follows the client.
     bound_cluster: Option<u64>,
@@ -242,6 +245,7 @@ impl Clerk {
             reads: Reads::Newest,
             prefix: Bytes::new(),
             is_internal: false,
+            is_allowed_in_bodies: false,
             bound_cluster: None,
             is_private: false,
             is_shared: false,

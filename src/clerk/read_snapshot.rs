@@ -103,6 +103,7 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get). [`Error::Busy`]: the member holds 4,096 snapshots.
     pub async fn snapshot(&self) -> Result<Snapshot> {
+        self.check_outside_body()?;
         tokio::task::coop::consume_budget().await;
         if let Some(snapshot) = self.read_from_lent_map(self.reads, |loan| Some(self.snapshot_of_loan(loan)))
         {
@@ -172,6 +173,7 @@ impl Clerk {
 impl Snapshot {
     fn new(clerk: Clerk, index: Index, place: StatePlace) -> Self {
         let prefix = clerk.prefix.clone();
+        let clerk = clerk.allowed_in_bodies();
         Self { open: Arc::new(OpenReadSnapshot { clerk, index, place }), prefix, owner: None }
     }
 

@@ -295,6 +295,7 @@ impl Clerk {
     /// Serves `query` from the lent map if possible, and otherwise asks a server. The keys in `query` and in the
     /// response are relative to this handle's prefix.
     pub(super) async fn run_query(&self, mut query: Query, reads: Reads) -> Result<ResponseBody> {
+        self.check_outside_body()?;
         query.prepend_prefix(&self.prefix);
         check_key_length(query.longest_key_len())?;
 
@@ -356,13 +357,14 @@ impl Clerk {
     }
 
     /// Applies `read` to the lent map. Returns `None` if `read` does, if no lent map is as fresh as `reads` requires,
-    /// or if the client is closed.
+    /// or if the call must fail.
     pub(super) fn read_from_lent_map<T>(
         &self,
         reads: Reads,
         read: impl FnOnce(&Arc<Loan>) -> Option<T>,
     ) -> Option<T> {
         self.check_usable().ok()?;
+        self.check_outside_body().ok()?;
         let _ban = self.page_cache_ban();
         self.shared.read_from_lent_map(reads, self.bound_cluster, read)
     }

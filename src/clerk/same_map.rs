@@ -75,6 +75,17 @@ impl Clerk {
         std::ptr::addr_eq(Arc::as_ptr(&owner.0), Arc::as_ptr(&self.shared))
     }
 
+    /// Returns whether `other` is a client of this client's map, or `None` while one of them has had no response.
+    pub(super) fn has_map_of(&self, other: &Self) -> Option<bool> {
+        if Arc::ptr_eq(&self.shared, &other.shared) {
+            return Some(true);
+        }
+        match (self.shared.directory.get(), other.shared.directory.get()) {
+            (Some(ours), Some(theirs)) => Some(ours == theirs),
+            _ => Some(self.cluster_id()? == other.cluster_id()?),
+        }
+    }
+
     /// Fails with [`Error::OtherMap`] if one of `owners` is the client of another map than this client.
     pub(super) async fn check_owners(&self, owners: &[PartsOwner]) -> Result<()> {
         for owner in owners.iter().filter(|owner| !self.is_owner(owner)) {

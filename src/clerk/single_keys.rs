@@ -157,6 +157,7 @@ impl Clerk {
             return self.begin_write(put.into());
         }
 
+        self.check_outside_body()?;
         self.check_not_reserved(key)?;
         put.check(&Limits::WIDEST).map_err(|error| too_large_error(&error))?;
         Ok(self.start_call(|machine, now, deadline| {
@@ -172,6 +173,7 @@ impl Clerk {
         if !command.key().is_empty() {
             command.prepend_prefix(&self.prefix);
         }
+        self.check_outside_body()?;
         self.check_not_reserved(command.key())?;
 
         // Check against the highest limits of any map. A request that fits into no frame would otherwise be retried

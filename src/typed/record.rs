@@ -301,7 +301,7 @@ pub(super) struct DeferredCheck {
 
 impl DeferredCheck {
     pub(super) async fn run(self, clerk: Clerk) -> Result<()> {
-        self.name.check(&clerk, self.access, &self.start, self.end.as_deref()).await
+        self.name.check(&clerk.allowed_in_bodies(), self.access, &self.start, self.end.as_deref()).await
     }
 
     /// Returns the check in the form in which a transaction keeps it.

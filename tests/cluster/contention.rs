@@ -70,7 +70,7 @@ async fn a_transaction_that_writes_nothing_has_its_reads_confirmed() {
     let body = |t: Attempt| async move {
         let found = t.get("key").await?;
         if runs.fetch_add(1, Relaxed) == 0 {
-            map.put("key", "new").await?;
+            support::in_other_task(map, async |map| map.put("key", "new").await).await?;
         }
         found.ok_or(Error::NotSent)
     };

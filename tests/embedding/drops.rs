@@ -77,7 +77,11 @@ fn every_call_works_in_a_thread_local_destructor() {
                     t.get("count")?;
                     t.put("copy", "");
                     runs += 1;
-                    if runs == 1 { map.add("count", 1).map(drop) } else { Ok::<_, Error>(()) }
+                    if runs == 1 {
+                        support::on_other_thread(|| map.add("count", 1)).map(drop)
+                    } else {
+                        Ok::<_, Error>(())
+                    }
                 };
                 map.transact(conflict_once).unwrap();
                 assert_eq!(runs, 2);

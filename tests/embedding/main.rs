@@ -10,6 +10,7 @@
 )]
 
 mod backups;
+mod bodies;
 mod causes;
 mod child;
 mod clients;

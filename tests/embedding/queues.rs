@@ -68,7 +68,7 @@ fn a_push_and_the_end_of_a_job_take_effect_with_their_transaction_or_not_at_all(
             attempt.done(&job);
             match runs {
                 1 => Err(Error::Protocol("the body fails".into())),
-                2 => map.add("result", 1).map(drop),
+                2 => support::on_other_thread(|| map.add("result", 1)).map(drop),
                 _ => Ok(()),
             }
         })

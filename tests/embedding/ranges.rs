@@ -227,7 +227,7 @@ fn a_long_transaction_checks_its_reads_again_only_if_a_get_could_show_a_later_st
         let (mut change, mut conflicts) = (Some(change), Vec::new());
         let transacted = map.transact(|attempt| {
             rows(20).try_for_each(|(key, _)| attempt.get(key).map(drop))?;
-            change.take().map(|change| map.apply(change)).transpose()?;
+            change.take().map(|change| support::on_other_thread(|| map.apply(change))).transpose()?;
             conflicts.push(attempt.get("050").is_err());
             attempt.put("result", "");
             Ok::<_, Error>(())

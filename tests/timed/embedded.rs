@@ -59,7 +59,7 @@ async fn contended_transactions_give_up_before_their_deadline() {
             let (brief, map) = (map.with_deadline(Duration::from_secs(3)), &map);
             let spoiled = |t: raftmap::Attempt| async move {
                 t.get("hot").await?;
-                map.add("hot", 1).await?;
+                support::in_other_task(map, async |map| map.add("hot", 1).await).await?;
                 t.put("done", "");
                 Ok::<_, Error>(())
             };

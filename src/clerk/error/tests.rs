@@ -83,6 +83,7 @@ async fn error_messages_match_their_golden_file() {
         Error::ClaimLost { current: 7 },
         Error::JobLost,
         Error::OtherMap,
+        Error::InsideTransaction,
         Error::HistoryLost { why: why() },
     ];
     let calls = calls.into_iter().chain(CLIENT_AND_SERVER_BUSY_MESSAGES.map(|(limit, _)| Error::busy(limit)));

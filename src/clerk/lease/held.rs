@@ -172,6 +172,7 @@ impl Held {
     pub(in crate::clerk) async fn end(&self, ending: Ending, reason: Bytes) -> Result<()> {
         let clerk = &self.tenure.clerk;
         clerk.check_usable()?;
+        clerk.check_outside_body()?;
         self.stop_keeping();
 
         let runtime = Handle::try_current().unwrap_or_else(|_| clerk.shared.runtime.clone());
@@ -206,11 +207,11 @@ impl Held {
         let in_flight = keeper.in_flight.clone().try_read_owned();
 
         tokio::task::unconstrained(async move {
-            let transacted =
-                match tenure.release(&tenure.clerk.resolving(keeper.ttl), &property, ending, reason).await {
-                    Err(Error::ClusterChanged) if property.job.is_some() => return Err(Error::JobLost),
-                    result => result?,
-                };
+            let clerk = tenure.clerk.resolving(keeper.ttl).allowed_in_bodies();
+            let transacted = match tenure.release(&clerk, &property, ending, reason).await {
+                Err(Error::ClusterChanged) if property.job.is_some() => return Err(Error::JobLost),
+                result => result?,
+            };
             unfinished.0.take();
             drop(in_flight);
             keeper.changes.send_replace(());

@@ -253,7 +253,9 @@ impl LeaseKeeper {
         if may_own_jobs {
             start_here(
                 &self.clerk.shared.runtime,
-                boxed(async move { drop((tenure.clerk.commit(resignation).await, ended)) }),
+                boxed(async move {
+                    drop((tenure.clerk.clone().allowed_in_bodies().commit(resignation).await, ended))
+                }),
             );
         }
         has_ended
@@ -267,6 +269,7 @@ impl LeaseKeeper {
         gain: impl Fn(u64, i64) -> Gain + Send + 'static,
     ) -> Result<Acquisition> {
         self.clerk.check_usable()?;
+        self.clerk.check_outside_body()?;
         let in_flight = self.in_flight.clone().read_owned().await;
         let (sender, receiver) = oneshot::channel();
         let keeper = self.clone();

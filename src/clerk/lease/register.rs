@@ -96,6 +96,7 @@ impl Registration {
     /// As [`Clerk::commit`]. The registration goes on after an error, with the old value if the key must be stored again.
     pub async fn set_value(&self, value: impl AsRef<[u8]>) -> Result<()> {
         self.clerk.check_usable()?;
+        self.clerk.check_outside_body()?;
         let (stored, storing) = oneshot::channel();
         if let Some((values, _)) = &*self.keeper {
             let _has_ended = values.send((copy_to_bytes(value), stored)).await;

@@ -51,15 +51,19 @@
 //! | `TransactionAttemptState` | one attempt | the read set and the write set                           |
 //! | [`Attempt`]               | one attempt | the body's access to that state                          |
 
+pub(in crate::clerk) mod body;
 mod ranges;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use self::body::Body;
 use super::calls::LeaderRead;
 use super::write_set::{PushedKey, WriteSet};
 use crate::clerk::deadline::DeadlineCountdown;
@@ -70,7 +74,7 @@ use crate::kv::{
     PrefixableKeys, SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, TransactionWriteStep,
     Versioned,
 };
-use crate::wire::turn::KEY_RANGES_PER_TURN_MAX;
+use crate::wire::turn::{KEY_RANGES_PER_TURN_MAX, TURN_DURATION_MAX};
 
 /// The first pause of the exponential backoff between attempts that get no turn.
 const TRANSACTION_BACKOFF_MIN: Duration = Duration::from_millis(1);
@@ -183,6 +187,10 @@ struct TransactionAttemptState {
     is_unanswered: bool,
     /// The other clients whose typed maps the body has used. Each must have the same map as the attempt's client.
     owners: Vec<PartsOwner>,
+    /// The other clients that the body has used before their map, or the attempt's, was known.
+    unidentified: Vec<Clerk>,
+    /// Whether one read has waited for more than half of the call's deadline.
+    has_met_outage: bool,
 }
 
 impl TransactionAttemptState {
@@ -481,7 +489,7 @@ impl Attempt {
     /// Reads `wanted` on the condition that all earlier reads are still current. Returns the log index of the state
     /// that was read, and the result. Fails with [`Error::Contended`] if an earlier read is out of date.
     async fn select_if_reads_current(&self, wanted: SelectTarget) -> Result<(u64, SelectResult)> {
-        let clerk = self.clerk.with_deadline(self.budget.next_request_deadline()?);
+        let clerk = self.clerk.with_deadline(self.next_request_deadline()?);
         let owners = self.lock_state().owners.clone();
         clerk.check_owners(&owners).await?;
 
@@ -533,8 +541,21 @@ impl Attempt {
 
         // A read that is too large or not permitted was refused for its own sake, and does not indicate an outage.
         let is_answered = matches!(read, Ok(_) | Err(Error::TooLarge(_) | Error::PermissionDenied { .. }));
-        self.lock_state().is_unanswered = !is_answered;
+        let waited = clerk.deadline.saturating_sub(self.budget.deadline.remaining());
+        let mut state = self.lock_state();
+        state.is_unanswered = !is_answered;
+        state.has_met_outage |= waited > self.budget.deadline.total() / 2;
         read
+    }
+
+    /// As [`TransactionTimeBudget::next_request_deadline`], but does not blame the body for the time of an outage.
+    fn next_request_deadline(&self) -> Result<Duration> {
+        match self.budget.next_request_deadline() {
+            Err(_) if self.lock_state().has_met_outage => {
+                Err(Error::NoAnswer { deadline: self.budget.deadline.total() })
+            }
+            deadline => deadline,
+        }
     }
 
     /// Returns whether a quorum confirms that all reads are current. Also returns false if the reads are too many for
@@ -576,6 +597,10 @@ impl Clerk {
     /// Runs `body` as an optimistic transaction. Its writes are committed if nothing that it read has changed;
     /// otherwise `body` runs again. The transaction takes effect atomically and exactly once. Other side effects of
     /// `body` may repeat.
+    ///
+    /// `body` must use the map only through its [`Attempt`]. Its other reads and writes fail with
+    /// [`Error::InsideTransaction`], through any handle of the same map. It may read a [`Snapshot`](crate::Snapshot) that was
+    /// opened before. The calls of a thread or task that it starts are not checked.
     ///
     /// After a conflict, the call waits for a *turn* on its keys, during which the leader holds back other writes to
     /// them for up to a second. Turns are granted in order of arrival, so contention only makes the call slower. A call
@@ -637,17 +662,23 @@ impl Clerk {
     /// its writes may have been applied: see [`resolving`](Self::resolving). [`Error::Unmet`]: see [`Attempt::when`].
     /// [`Error::Contended`]: the call's turn came too late for a commit, or `body` outlasts every turn.
     /// [`Error::DeadlineExceeded`]: the deadline, which covers the whole call including `body`, left no time for the
-    /// commit.
+    /// commit. [`Error::NoAnswer`] instead, if a read has waited for most of that time.
     pub async fn transact<T, E, F>(&self, mut body: impl FnMut(Attempt) -> F) -> Result<T, E>
     where
         E: From<Error>,
         F: Future<Output = Result<T, E>>,
     {
+        self.check_outside_body()?;
         let mut call = TransactionCall::new(self);
         loop {
             let begun = Instant::now();
             let attempt = call.next_attempt(self.prefix.clone());
-            let result = body(attempt.clone()).await;
+            let result = {
+                let running = Body::of(&attempt);
+                let mut future = pin!(running.run(|| body(attempt.clone())));
+                poll_fn(|context| running.run(|| future.as_mut().poll(context))).await
+            };
+            attempt.check_unidentified_clients().await?;
 
             let transaction = attempt.lock_state().to_transaction();
             match (transaction, result) {
@@ -714,7 +745,7 @@ impl TransactionCall {
             slowest: Duration::ZERO,
             was_contended: false,
         };
-        let clerk = Clerk { prefix: Bytes::new(), ..caller.with_reads(Reads::Newest) };
+        let clerk = Clerk { prefix: Bytes::new(), ..caller.with_reads(Reads::Newest).allowed_in_bodies() };
 
         Self {
             bound: clerk.with_one_cluster(),
@@ -750,7 +781,7 @@ impl TransactionCall {
     /// Commits the `transaction` of `attempt`, which ends the turn. Returns true if it was applied, and false after a
     /// conflict. Fails with [`Error::Unmet`] if one of the caller's own conditions is not met.
     async fn commit(&mut self, attempt: &Attempt, transaction: Transaction) -> Result<bool> {
-        let clerk = self.bound.with_deadline(self.budget.next_request_deadline()?);
+        let clerk = self.bound.with_deadline(attempt.next_request_deadline()?);
         let sent = Instant::now();
         let transacted = match self.turn.take() {
             Some(turn) => turn.commit(&clerk, transaction).await?,
@@ -785,9 +816,12 @@ impl TransactionCall {
         self.turn_length = Turn::length_after_conflict(self.turn_length, begun.elapsed());
         attempt.lock_state().extend_next_turn(&mut self.turn_keys, &mut self.turn_ranges);
         self.bound = self.clerk.with_one_cluster();
-        let clerk = self.bound.with_deadline(self.budget.next_request_deadline()?);
+        let clerk = self.bound.with_deadline(attempt.next_request_deadline()?);
         self.turn = match clerk.wait_for_turn(&self.turn_keys, &self.turn_ranges, self.turn_length).await {
-            Err(Error::NoAnswer { .. }) => return Err(Error::Contended),
+            // A leader answers each poll soon, so only a short last poll goes unanswered without an outage.
+            Err(Error::NoAnswer { deadline }) if deadline <= TURN_DURATION_MAX => {
+                return Err(Error::Contended);
+            }
             turn => turn?,
         };
 

@@ -115,6 +115,7 @@ impl Clerk {
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration, Transaction) -> CallId,
         mut transaction: Transaction,
     ) -> Result<Transacted> {
+        self.check_outside_body()?;
         let owners = transaction.take_owners();
         if !owners.is_empty() {
             self.check_owners(&owners).await?;

@@ -20,7 +20,7 @@ async fn a_lost_lock_fences_a_transaction_attempt_and_a_conflict_retries_it() {
         async move {
             let version = t.get("count").await?.map_or(0, |found| found.version);
             if version == 0 {
-                map.put("count", "1").await?;
+                support::in_other_task(map, async |map| map.put("count", "1").await).await?;
             }
             // Unmet in the first run, but only because the read is out of date.
             t.when(Condition::at("count", version));

@@ -132,6 +132,20 @@ async fn a_transaction_sends_no_commit_after_its_deadline() {
     assert_eq!(late.get("late").await.unwrap(), None);
 }
 
+#[tokio::test]
+async fn a_transaction_whose_read_has_waited_through_an_outage_does_not_blame_its_body() {
+    let nodes = Nodes::start(1).await;
+    let map = nodes.clerk().with_deadline(HOUR);
+    let ended = map.transact(async |t| {
+        // The read is in flight while the time passes.
+        let (_ignored, ()) = tokio::join!(biased; t.get("key"), advance_test_clock(HOUR));
+        t.put("late", "");
+        Ok::<_, Error>(())
+    });
+    let ended = ended.await;
+    assert!(matches!(ended, Err(Error::NoAnswer { .. })), "{ended:?}");
+}
+
 /// Each attempt spoils its own commit, so the call can only run into its deadline.
 #[tokio::test]
 async fn a_transaction_that_always_conflicts_fails_as_contended() {
@@ -140,7 +154,7 @@ async fn a_transaction_that_always_conflicts_fails_as_contended() {
     let map = &node.with_deadline(HOUR);
     let spoiled = |t: raftmap::Attempt| async move {
         t.get("hot").await?;
-        if map.add("hot", 1).await? == 3 {
+        if support::in_other_task(map, async |map| map.add("hot", 1).await).await? == 3 {
             advance_test_clock(HOUR).await;
         }
         t.put("done", "");

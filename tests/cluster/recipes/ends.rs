@@ -31,7 +31,7 @@ async fn an_attempt_conflicts_only_with_writes_at_the_end_that_it_has_read() {
                 let queue = Keys::prefix("q/");
                 let pairs = if is_first { t.first(queue, 2).await? } else { t.last(queue, 2).await? };
                 if runs == 1 {
-                    map.put(written, "job").await?;
+                    support::in_other_task(map, async move |map| map.put(written, "job").await).await?;
                 }
                 t.put("taken", "");
                 Ok::<_, Error>(pairs)

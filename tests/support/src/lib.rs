@@ -25,6 +25,7 @@ mod prerequisites;
 mod processes;
 mod program;
 mod queues;
+mod rivals;
 mod rot;
 mod running;
 mod volume;
@@ -42,6 +43,7 @@ pub use self::prerequisites::{skips_without, skips_without_root, skips_without_t
 pub use self::processes::{Cluster, ClusterFiles, Identities, SHORT_WAITS, copy_dir, link_dir};
 pub use self::program::{Program, cargo_build};
 pub use self::queues::{expire_holds, queue_keys};
+pub use self::rivals::{in_other_task, on_other_thread};
 pub use self::rot::RottingMap;
 pub use self::running::{RunningProcess, SingleNode};
 pub use self::volume::Volume;
