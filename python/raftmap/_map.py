@@ -54,7 +54,7 @@ class Map(Scope[V], Getter[V], MutableMapping[str, V]):
         return remaining_ttl(key, block(self._reader().ttl(key)))
 
     def get_with_ttl(self, keys: Iterable[str]) -> dict[str, tuple[V, float | None]]:
-        """Returns those of `keys` that exist, each with its value and its `ttl`. Many keys take several reads."""
+        """Returns those of `keys` that exist, each with its value and its `ttl`, at one point in time."""
         keys = list_of_keys(keys)
         return self._decode_with_ttl(keys, block(self._reader().get_with_ttl(keys)))
 

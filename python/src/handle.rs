@@ -28,8 +28,6 @@ use crate::queue::{Queue, TakenJobs};
 use crate::runtime::{Runtime, with_sockets};
 use crate::{cull, member, transaction, watch};
 
-/// The most keys that one read can name.
-const KEYS_PER_READ: usize = 1_024;
 /// The most steps in any transaction.
 const STEPS_MAX: usize = 4_096;
 /// The most steps in one of the several transactions of a bulk delete, and more than the bytes that each adds to its key.
@@ -198,9 +196,10 @@ impl Handle {
     }
 
     fn get_many(&self, keys: Vec<Key>) -> Call {
-        let keys = Vec::from_iter(keys.into_iter().map(|key| self.stored(key)));
+        let keys = Vec::from_iter(keys.into_iter().map(|key| Bytes::from(self.stored(key))));
         self.call(Length::Short, async move |handle| {
-            Ok(Vec::from_iter(get_any_number(handle.clerk(), &keys).await?.into_iter().map(value_of)))
+            let found = handle.clerk().get_any_number(&keys, false).await?;
+            Ok(Vec::from_iter(found.into_iter().map(|entry| entry.map(|entry| entry.found.value))))
         })
     }
 
@@ -214,16 +213,9 @@ impl Handle {
 
     /// The call returns the value of each key that exists, and the seconds until it expires.
     fn get_with_ttl(&self, keys: Vec<Key>) -> Call {
-        let keys = Vec::from_iter(keys.into_iter().map(|key| self.stored(key)));
+        let keys = Vec::from_iter(keys.into_iter().map(|key| Bytes::from(self.stored(key))));
         self.call(Length::Short, async move |handle| {
-            let mut found = Vec::with_capacity(keys.len());
-            let mut part = KEYS_PER_READ;
-            while found.len() < keys.len() {
-                match handle.clerk().get_with_ttl(keys.iter().skip(found.len()).take(part)).await {
-                    Err(Error::TooLarge(_)) if part > 1 => part /= 2,
-                    result => found.extend(result?),
-                }
-            }
+            let found = handle.clerk().get_any_number(&keys, true).await?;
             let with_seconds =
                 |entry: WithTtl| (entry.found.value, entry.left.map(|left| left.as_secs_f64()));
             Ok(Vec::from_iter(found.into_iter().map(|entry| entry.map(with_seconds))))
@@ -448,25 +440,6 @@ impl Handle {
 
 pub(crate) fn value_of(found: Option<Versioned>) -> Option<Bytes> {
     found.map(|found| found.value)
-}
-
-/// Reads `keys` at one point in time. If one request cannot hold them or their values, a read snapshot serves them in parts.
-async fn get_any_number(clerk: &Clerk, keys: &[Vec<u8>]) -> Result<Vec<Option<Versioned>>, Error> {
-    match clerk.get_many(keys).await {
-        Err(Error::TooLarge(_)) => {}
-        result => return Ok(result?.1),
-    }
-
-    let snapshot = clerk.snapshot().await?;
-    let mut found = Vec::with_capacity(keys.len());
-    let mut part = KEYS_PER_READ;
-    while found.len() < keys.len() {
-        match snapshot.get_many(keys.iter().skip(found.len()).take(part)).await {
-            Err(Error::TooLarge(_)) if part > 1 => part /= 2,
-            result => found.extend(result?),
-        }
-    }
-    Ok(found)
 }
 
 /// Adds to the integer at `key`, and returns the sum. Returns `None` if the key is absent.

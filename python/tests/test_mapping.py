@@ -535,6 +535,22 @@ def test_get_with_ttl_returns_the_keys_that_exist_however_large_they_are_togethe
     assert all(value == large and 0 < ttl <= LONG for value, ttl in found.values())
 
 
+@pytest.mark.parametrize("read", ["get_many", "get_with_ttl"])
+def test_a_read_of_more_keys_than_one_request_holds_shows_one_moment(m, read):
+    def move():
+        while not is_over:
+            m.transact(lambda t: t.set("z" if "a" in t else "a", t.pop("a" if "a" in t else "z"), ttl=LONG))
+
+    m.set("a", 1, ttl=LONG)
+    keys, is_over = ["a", *map(str, range(3000)), "z"], False
+    mover = in_thread(move)
+    try:
+        assert {len(getattr(m, read)(keys)) for _ in range(40)} == {1}
+    finally:
+        is_over = True
+        mover()
+
+
 def test_incr_without_create_needs_the_key_and_keeps_its_ttl(m, either):
     with pytest.raises(KeyError):
         either.incr("n", create=False)

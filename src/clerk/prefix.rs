@@ -6,8 +6,7 @@
 use bytes::{Buf, Bytes};
 
 use super::Clerk;
-use super::error::{Error, Limit, Result};
-use crate::kv::{Keys, Page, ReadSnapshotResponse, Scan, SelectResult};
+use crate::kv::{Page, ReadSnapshotResponse, SelectResult};
 use crate::wire::client::ResponseBody;
 
 /// # Namespaces
@@ -70,32 +69,5 @@ impl Clerk {
             }
             _ => {}
         }
-    }
-
-    /// Returns the number of pairs under the prefix.
-    ///
-    /// A member counts the pairs in a read snapshot. If the member holds too many snapshots, or loses this one, the
-    /// client fetches the pairs and counts them itself.
-    pub(super) async fn count_within_prefix(&self) -> Result<u64> {
-        match self.count(Keys::prefix("")).await {
-            Err(Error::SnapshotExpired) => self.count_by_scan().await,
-            Err(error) if error.limit() == Some(Limit::Snapshots) => self.count_by_scan().await,
-            counted => counted,
-        }
-    }
-
-    /// Counts the pairs under the prefix by fetching them page by page.
-    async fn count_by_scan(&self) -> Result<u64> {
-        // All pages must come from the same cluster.
-        let clerk = self.with_one_cluster();
-
-        let mut next = Some(Scan::prefix(""));
-        let mut pairs = 0;
-        while let Some(scan) = next {
-            let page = clerk.scan(scan.clone()).await?;
-            pairs += page.pairs.len() as u64;
-            next = scan.next(&page);
-        }
-        Ok(pairs)
     }
 }

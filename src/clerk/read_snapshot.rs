@@ -24,11 +24,11 @@ use super::connection::shelf::Loan;
 use super::error::{Error, Result};
 use super::pairs::Pairs;
 use super::pairs::reader::PageReader;
-use super::transaction::calls::{check_read_size, values_too_long_error};
+use super::transaction::calls::{check_read_size, read_in_parts, values_too_long_error};
 use super::{Clerk, Reads, Restarts, copy_to_bytes, unexpected_response};
 use crate::kv::{
     Direction, Keys, PartsOwner, PastState, ReadSnapshotResponse, ReadSnapshotSelection, Scan, SelectedKey,
-    Versioned,
+    Versioned, WithTtl,
 };
 use crate::wire::client::ResponseBody;
 
@@ -168,6 +168,36 @@ impl Clerk {
             }
         }
     }
+
+    /// Reads any number of keys at one point in time, through a snapshot if one request cannot hold them or their values.
+    /// Without `has_ttls`, no key seems to have a TTL.
+    ///
+    /// # Errors
+    /// As [`snapshot`](Self::snapshot) and [`Snapshot::get`].
+    #[doc(hidden)]
+    pub async fn get_any_number(&self, keys: &[Bytes], has_ttls: bool) -> Result<Vec<Option<WithTtl>>> {
+        let at_once = match has_ttls {
+            true => self.get_with_ttl(keys).await,
+            false => self.get_many(keys).await.map(|(_, values)| without_ttls(values)),
+        };
+        if !matches!(at_once, Err(Error::TooLarge(_))) {
+            return at_once;
+        }
+
+        let mut restarts = Restarts::new(self);
+        loop {
+            // Only a member can tell the TTLs.
+            let snapshot = &if has_ttls { self.snapshot_on_member().await? } else { self.snapshot().await? };
+            match read_in_parts(keys, |part| snapshot.get_part(part, has_ttls)).await {
+                Err(expired @ Error::SnapshotExpired) => restarts.after_failure(expired).await?,
+                found => return found,
+            }
+        }
+    }
+}
+
+fn without_ttls(values: Vec<Option<Versioned>>) -> Vec<Option<WithTtl>> {
+    values.into_iter().map(|found| Some(WithTtl { found: found?, left: None })).collect()
 }
 
 impl Snapshot {
@@ -202,6 +232,18 @@ impl Snapshot {
         let keys = keys.into_iter().map(|key| SelectedKey(copy_to_bytes(key))).collect();
         match self.read(ReadSnapshotSelection::Keys(keys)).await? {
             ReadSnapshotResponse::Values(values) => Ok(values),
+            ReadSnapshotResponse::TooLong => Err(values_too_long_error()),
+            other => Err(unexpected_response(&other)),
+        }
+    }
+
+    /// Makes one request of [`Clerk::get_any_number`].
+    async fn get_part(&self, keys: &[Bytes], has_ttls: bool) -> Result<Vec<Option<WithTtl>>> {
+        if !has_ttls {
+            return self.get_many(keys).await.map(without_ttls);
+        }
+        match self.read(ReadSnapshotSelection::Ttls(keys.iter().cloned().map(SelectedKey).collect())).await? {
+            ReadSnapshotResponse::Ttls(values) => Ok(values),
             ReadSnapshotResponse::TooLong => Err(values_too_long_error()),
             other => Err(unexpected_response(&other)),
         }

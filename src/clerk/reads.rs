@@ -26,8 +26,8 @@ use super::connection::shelf::Loan;
 use super::error::{Error, Result};
 use super::{Clerk, Reads, copy_to_bytes, too_large_error, unexpected_response};
 use crate::kv::{
-    ConditionalSelect, KEY_BYTES_MAX, LimitError, Page, PrefixableKeys, Scan, SelectTarget, StateMachine,
-    Versioned,
+    ConditionalSelect, KEY_BYTES_MAX, Keys, LimitError, Page, PrefixableKeys, Scan, SelectTarget,
+    StateMachine, Versioned,
 };
 use crate::wire::client::{Query, ResponseBody};
 
@@ -49,7 +49,7 @@ impl Clerk {
     /// As [`get`](Self::get).
     pub async fn len(&self) -> Result<u64> {
         if !self.prefix.is_empty() {
-            return self.count_within_prefix().await;
+            return self.count(Keys::prefix("")).await;
         }
 
         match self.run_query(Query::Len, self.reads).await? {

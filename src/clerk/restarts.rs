@@ -17,6 +17,7 @@
 //!
 //! A shared member also passes from process to process. Its client cannot count those changes, because it may be
 //! connected to another member at the time. A call that has lost its member therefore begins again a few times.
+//! So does any call to a cluster that has lost its read snapshot.
 
 use super::Clerk;
 use super::deadline::DeadlineCountdown;
@@ -27,11 +28,10 @@ use crate::wire::client::RequestBody;
 /// call's requests, so a single attempt may take far longer.
 const ATTEMPTS_MIN: u32 = 16;
 
-/// How often the call of a shared member begins again.
+/// How often a call to a cluster begins again.
 const MEMBER_RESTARTS_MAX: u32 = 3;
 
-/// Decides whether a call of several requests begins again after a failure. Only the call of a shared map or a shared
-/// member ever does.
+/// Decides whether a call of several requests begins again after a failure.
 pub(crate) struct Restarts<'a> {
     clerk: &'a Clerk,
     /// The number of hosts that the client had had when the current attempt began. A higher count means that the host
@@ -56,16 +56,19 @@ impl<'a> Restarts<'a> {
     /// The error with which the call ends: `error` itself if the host is still the same, or the reason why no host
     /// answers.
     pub(crate) async fn after_failure(&mut self, error: Error) -> Result<()> {
-        if self.clerk.shares_member {
-            let has_lost_member =
-                matches!(error, Error::SnapshotExpired | Error::Stopped | Error::Unreachable { .. });
+        if self.clerk.shares_member || !self.clerk.is_shared() {
+            let has_lost_member = match error {
+                Error::SnapshotExpired => true,
+                Error::Stopped | Error::Unreachable { .. } => self.clerk.shares_member,
+                _ => false,
+            };
             self.lost_attempts += 1;
             let begins_again = has_lost_member && self.lost_attempts <= MEMBER_RESTARTS_MAX;
             return if begins_again { self.clerk.check_usable() } else { Err(error) };
         }
 
         // A request that has timed out has waited for the next host already.
-        if !self.clerk.is_shared() || matches!(error, Error::NoAnswer { .. }) {
+        if matches!(error, Error::NoAnswer { .. }) {
             return Err(error);
         }
 

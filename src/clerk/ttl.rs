@@ -8,8 +8,7 @@ use std::time::Duration;
 use super::error::{Error, Result};
 use super::{Clerk, copy_to_bytes, unexpected_response};
 use crate::kv::{
-    ConditionalSelect, KEYS_PER_READ_MAX, Pair, SelectResult, SelectTarget, SelectedKey, Transacted,
-    Transaction, WithTtl,
+    ConditionalSelect, SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, WithTtl,
 };
 
 /// The result of a transaction without conditions, which is always [`Transacted::Done`].
@@ -23,34 +22,6 @@ pub(super) struct Committed {
 
 /// # Keys that expire
 impl Clerk {
-    /// As [`get_with_ttl`](Self::get_with_ttl) for the keys of a whole page, which may take several reads. The results
-    /// are in the order of `pairs`.
-    #[doc(hidden)]
-    pub async fn ttls_of(&self, pairs: &[Pair]) -> Result<Vec<Option<WithTtl>>> {
-        let mut found = Vec::with_capacity(pairs.len());
-        let mut at_once = KEYS_PER_READ_MAX;
-
-        while found.len() < pairs.len() {
-            let unread = &pairs[found.len()..];
-            let part = &unread[..unread.len().min(at_once)];
-            let keys: Vec<_> = part.iter().map(|pair| pair.key.clone()).collect();
-
-            match self.get_with_ttl(keys).await {
-                Ok(ttls) if ttls.len() == part.len() => found.extend(ttls),
-                Ok(_) => {
-                    return Err(Error::Protocol(
-                        "the server answered for other keys than were asked for".into(),
-                    ));
-                }
-                // The values have grown since the page was read, and no longer fit into one response.
-                Err(Error::TooLarge(_)) if at_once > 1 => at_once /= 2,
-                Err(error) => return Err(error),
-            }
-        }
-
-        Ok(found)
-    }
-
     /// As [`put`](Self::put), but the key expires after `ttl`: never earlier, and about 0.2 s later while the cluster
     /// has a leader. The TTL keeps running while the map is closed or the cluster is down.
     ///

@@ -216,7 +216,7 @@ impl PrefixableKeys for ReadSnapshotRequest {
 impl PrefixableKeys for ReadSnapshotSelection {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
         match self {
-            Self::Keys(keys) => {
+            Self::Keys(keys) | Self::Ttls(keys) => {
                 for key in keys.iter_mut() {
                     key.0.prepend_prefix(prefix);
                 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::commands::{RedisCommand, RedisCommandKind};
+use super::commands::RedisCommand;
 use super::database::RedisDatabase;
 use super::draft::TransactionDraft;
 use super::handlers::strings::{overflow_error, parse_increment};
@@ -117,7 +117,12 @@ impl RedisDatabaseStore {
                 clerk.put(key, value).await.map(|_| OK_REPLY)?
             }
             ("DEL" | "UNLINK", [key]) => RespReply::saturating_integer(clerk.delete(key).await?),
-            ("DEL" | "UNLINK" | "EXISTS", _) => self.execute_in_chunks(command, reply_by).await?,
+            ("DEL" | "UNLINK", _) => self.execute_in_chunks(command, reply_by).await?,
+            ("EXISTS", keys) if keys.len() > KEYS_PER_READ_MAX => self.count_existing(keys).await?,
+            ("EXISTS", keys) => match self.execute_in_round(None, command, reply_by).await {
+                Err(Error::TooLarge(_)) => self.count_existing(keys).await?,
+                reply => reply?,
+            },
             ("INCR" | "DECR" | "INCRBY" | "DECRBY", [key, ..])
                 if !key.is_empty() && key != channels::PUBSUB_MESSAGES_KEY =>
             {
@@ -178,7 +183,17 @@ impl RedisDatabaseStore {
         Ok(replies.and_then(|mut replies| replies.pop()).unwrap_or(RespReply::Nil))
     }
 
-    /// Executes `DEL`, `UNLINK` or `EXISTS`, which take any number of keys and reply with a count.
+    /// Executes an `EXISTS` that is too large for a round, at one point in time.
+    async fn count_existing(&self, keys: &[Bytes]) -> crate::Result<RespReply> {
+        let length_max = self.root.limits().await?.key_bytes as usize;
+        let may_exist =
+            |key: &&Bytes| !key.is_empty() && self.database.prefix.len() + key.len() <= length_max;
+        let keys = Vec::from_iter(keys.iter().filter(may_exist).cloned());
+        let found = self.clerk.get_any_number(&keys, false).await?;
+        Ok(RespReply::saturating_integer(found.iter().flatten().count()))
+    }
+
+    /// Executes `DEL` or `UNLINK`, which take any number of keys and reply with a count.
     ///
     /// The command is atomic if its keys fit into one transaction. Otherwise it runs in pieces, each with its own
     /// deadline, and their counts are added.
@@ -202,7 +217,7 @@ impl RedisDatabaseStore {
                 }
                 // This single key is outside the limits, so it cannot exist and counts as 0.
                 Err(Error::TooLarge(_)) => {}
-                Err(error) if sum > 0 && matches!(command.kind, RedisCommandKind::Write(_)) => {
+                Err(error) if sum > 0 => {
                     return Err(partial_delete_error(error));
                 }
                 Err(error) => return Err(error.into()),

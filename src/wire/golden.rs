@@ -570,6 +570,10 @@ fn read_snapshot_messages_have_their_golden_bytes() {
             ReadSnapshotRequest::Read(id, ReadSnapshotSelection::PageWithTtls(scan())),
             "0106070500017001017109",
         ),
+        (
+            ReadSnapshotRequest::Read(id, ReadSnapshotSelection::Ttls(vec![SelectedKey("k".into())])),
+            "0106070601016b",
+        ),
         (ReadSnapshotRequest::Close(id), "020607"),
     ] {
         let body = RequestBody::Read(Query::Snapshot(request.into()));
@@ -590,6 +594,7 @@ fn read_snapshot_messages_have_their_golden_bytes() {
             ReadSnapshotResponse::PageWithTtls { page: Page::default(), ttls_ms: vec![Some(9), None] },
             "07000002010900",
         ),
+        (ReadSnapshotResponse::Ttls(vec![None]), "080100"),
     ] {
         check_response(
             Ok(ResponseBody::Snapshot { index: Index(6), response }),

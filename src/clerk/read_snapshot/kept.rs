@@ -101,7 +101,7 @@ async fn read_on_other_thread(
 /// Returns the read of the present map that looks at the same keys as `read`.
 fn same_read_of_map(read: ReadSnapshotSelection) -> SelectTarget {
     match read {
-        ReadSnapshotSelection::Keys(keys) => SelectTarget::Keys(keys),
+        ReadSnapshotSelection::Keys(keys) | ReadSnapshotSelection::Ttls(keys) => SelectTarget::Keys(keys),
         ReadSnapshotSelection::Page(scan) | ReadSnapshotSelection::PageWithTtls(scan) => {
             SelectTarget::Page(scan)
         }

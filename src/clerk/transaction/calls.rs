@@ -209,17 +209,9 @@ impl Clerk {
         }
     }
 
-    /// Reads any number of keys, in as few requests as their values allow.
+    /// Reads any number of keys, in as few requests as their values allow. Each request sees another moment.
     pub(in crate::clerk) async fn get_all(&self, keys: &[Bytes]) -> Result<Vec<Option<Versioned>>> {
-        let (mut found, mut at_once) = (Vec::with_capacity(keys.len()), KEYS_PER_READ_MAX);
-        while let Some(next) = keys[found.len().min(keys.len())..].chunks(at_once).next() {
-            match self.get_many(next).await {
-                Err(Error::TooLarge(_)) if next.len() > 1 => at_once = next.len() / 2,
-                Ok((_, values)) if values.len() != next.len() => return Err(unexpected_response(&values)),
-                read => found.extend(read?.1),
-            }
-        }
-        Ok(found)
+        read_in_parts(keys, |part| async move { Ok(self.get_many(part).await?.1) }).await
     }
 
     /// Runs a conditional read at this handle's consistency level. Returns the log index of the state that was read,
@@ -274,6 +266,22 @@ impl Clerk {
         }
         check_read_size(keys, bytes)
     }
+}
+
+/// Returns one result of `read` for each of `keys`, from as few calls as the values allow.
+pub(in crate::clerk) async fn read_in_parts<'a, T, F: Future<Output = Result<Vec<T>>>>(
+    keys: &'a [Bytes],
+    read: impl Fn(&'a [Bytes]) -> F,
+) -> Result<Vec<T>> {
+    let (mut found, mut at_once) = (Vec::with_capacity(keys.len()), KEYS_PER_READ_MAX);
+    while let Some(next) = keys[found.len()..].chunks(at_once).next() {
+        match read(next).await {
+            Err(Error::TooLarge(_)) if next.len() > 1 => at_once = next.len() / 2,
+            Ok(values) if values.len() != next.len() => return Err(unexpected_response(&values.len())),
+            values => found.extend(values?),
+        }
+    }
+    Ok(found)
 }
 
 /// Converts the response to a conditional read into the log index of the state that was read, and the result.

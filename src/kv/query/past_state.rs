@@ -161,6 +161,9 @@ impl PairStore {
             ReadSnapshotSelection::Keys(keys) => self
                 .get_each(keys, |_, found| Ok(found))?
                 .map_or(ReadSnapshotResponse::TooLong, ReadSnapshotResponse::Values),
+            ReadSnapshotSelection::Ttls(keys) => self
+                .get_each_with_ttl(keys, now)?
+                .map_or(ReadSnapshotResponse::TooLong, ReadSnapshotResponse::Ttls),
             ReadSnapshotSelection::Page(scan) => ReadSnapshotResponse::Page(self.scan(scan)?),
             ReadSnapshotSelection::PageBack(scan) => ReadSnapshotResponse::Page(self.scan_back(scan)?),
             ReadSnapshotSelection::Count(scan) => self.count_pairs(scan)?,

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use super::past_state::{KeptStates, PastState};
 use super::scan::{Page, SCAN_PAGE_PAIRS_MAX, Scan};
-use super::select::SelectedKey;
+use super::select::{SelectedKey, WithTtl};
 use crate::codec::{self, optional_octets};
 use crate::kv::command::LogTime;
 use crate::kv::layers::{FrozenTree, ReadResult};
@@ -83,6 +83,10 @@ pub enum ReadSnapshotSelection {
     KeyPage(Scan),
     /// A page in ascending key order, with the TTLs of its keys.
     PageWithTtls(Scan),
+    /// The values of some keys, with their TTLs.
+    Ttls(
+        #[serde(deserialize_with = "codec::deserialize_at_most::<KEYS_PER_READ_MAX, _, _>")] Vec<SelectedKey>,
+    ),
 }
 
 /// The result of a [`ReadSnapshotRequest`].
@@ -119,6 +123,11 @@ pub enum ReadSnapshotResponse {
         #[serde(deserialize_with = "codec::deserialize_at_most::<{ SCAN_PAGE_PAIRS_MAX as usize }, _, _>")]
         ttls_ms: Vec<Option<u64>>,
     },
+    /// As `Values`, with what each TTL had left when the read snapshot was opened.
+    Ttls(
+        #[serde(deserialize_with = "codec::deserialize_at_most::<KEYS_PER_READ_MAX, _, _>")]
+        Vec<Option<WithTtl>>,
+    ),
 }
 
 /// The limits on one member's read snapshots.
@@ -275,7 +284,7 @@ impl ReadSnapshotSelection {
     /// Returns the listed keys, and the scan if there is one.
     pub(crate) fn keys_and_scan(&self) -> (&[SelectedKey], Option<&Scan>) {
         match self {
-            Self::Keys(keys) => (keys, None),
+            Self::Keys(keys) | Self::Ttls(keys) => (keys, None),
             Self::Page(scan)
             | Self::PageBack(scan)
             | Self::Count(scan)

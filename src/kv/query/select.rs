@@ -180,23 +180,26 @@ impl StateMachine {
                 values.map_or(SelectResult::TooLong, SelectResult::Values)
             }
             SelectTarget::Ttls(keys) => {
-                let now = now.max(self.log_time);
-                let values =
-                    self.pairs.get_each(keys, |key, found| self.with_remaining_ttl(key, found, now))?;
+                let values = self.pairs.get_each_with_ttl(keys, now.max(self.log_time))?;
                 values.map_or(SelectResult::TooLong, SelectResult::Ttls)
             }
         })
     }
-
-    /// Combines the value `found` with the TTL that its `key` has left at `now`.
-    fn with_remaining_ttl(&self, key: &[u8], found: Versioned, now: LogTime) -> ReadResult<WithTtl> {
-        let end = self.pairs.expiry(key)?;
-        let left = end.map(|end| Duration::from_millis(end.0.saturating_sub(now.0)));
-        Ok(WithTtl { found, left })
-    }
 }
 
 impl PairStore {
+    /// As [`get_each`](Self::get_each), with the TTL that each key has left at `now`.
+    pub(super) fn get_each_with_ttl(
+        &self,
+        keys: &[SelectedKey],
+        now: LogTime,
+    ) -> ReadResult<Option<Vec<Option<WithTtl>>>> {
+        self.get_each(keys, |key, found| {
+            let left = self.expiry(key)?.map(|end| Duration::from_millis(end.0.saturating_sub(now.0)));
+            Ok(WithTtl { found, left })
+        })
+    }
+
     /// Looks up each key, and maps the value through `convert`. An absent key yields `None` in the list. Returns no
     /// list if the values exceed [`SELECT_RESPONSE_BYTES_MAX`] in total.
     pub(super) fn get_each<T>(

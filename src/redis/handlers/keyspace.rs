@@ -3,8 +3,7 @@
 //! A database is the part of the map's keys that lies under one prefix. Each function takes a *clerk*, the map's
 //! client, that is confined to this prefix.
 //!
-//! These commands go through the keys page by page, and so do not see one point in time. A [`Scan`] asks for one
-//! [`Page`], and its method `next` returns the scan for the following page, or `None` after the last page.
+//! `DBSIZE` and `KEYS` see one point in time. `SCAN` and the flushes go through the keys page by page.
 //!
 //! Counts and lists leave out the internal key through which `PUBLISH` passes its messages.
 
@@ -16,7 +15,7 @@ use crate::redis::reply::{CommandResult, OK_REPLY, RespReply, err_reply, syntax_
 use crate::redis::resp::{parse_integer_arg, upper_case_arg};
 use crate::redis::store::partial_delete_error;
 use crate::results::{Page, Scan};
-use crate::{Clerk, Keys};
+use crate::{Clerk, Keys, Pair};
 
 /// The most keys that `KEYS` returns.
 const KEYS_COMMAND_RESULTS_MAX: usize = 10_000;
@@ -25,8 +24,16 @@ const SCAN_COUNT_DEFAULT: u32 = 10;
 
 /// Returns the number of keys, not counting the key of published messages.
 pub(in crate::redis) async fn count_keys(clerk: &Clerk) -> crate::Result<u64> {
-    let (all, hidden) = tokio::try_join!(clerk.len(), clerk.get(channels::PUBSUB_MESSAGES_KEY))?;
-    Ok(all.saturating_sub(hidden.is_some().into()))
+    // The key comes and goes within seconds, so a count is valid if the key is the same before and after it.
+    let mut is_hidden = clerk.get(channels::PUBSUB_MESSAGES_KEY).await?.is_some();
+    loop {
+        let all = clerk.len().await?;
+        let was_hidden = is_hidden;
+        is_hidden = clerk.get(channels::PUBSUB_MESSAGES_KEY).await?.is_some();
+        if is_hidden == was_hidden {
+            return Ok(all.saturating_sub(is_hidden.into()));
+        }
+    }
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`: replies with the next cursor and one page of keys. The
@@ -69,7 +76,7 @@ pub(in crate::redis) async fn scan(
     };
     Ok(RespReply::Array(vec![
         RespReply::bulk_string(next_cursor.to_string()),
-        RespReply::Array(matching_keys(page, &pattern).collect()),
+        RespReply::Array(page.pairs.into_iter().filter_map(|pair| listed_key(pair, &pattern)).collect()),
     ]))
 }
 
@@ -78,14 +85,10 @@ pub(in crate::redis) async fn keys(clerk: &Clerk, command: &RedisCommand) -> Com
     let ([pattern], _) = command.split_args()?;
     let pattern = Glob::new(pattern)?;
 
-    // This clerk fails if the cluster is replaced meanwhile, as by a restore, so all pages come from one cluster.
-    let clerk = clerk.with_one_cluster();
-    let mut next = Some(Scan::prefix(pattern.literal_prefix()));
+    let mut pairs = clerk.range(Keys::prefix(pattern.literal_prefix())).keys_only();
     let mut found = Vec::new();
-    while let Some(scan) = next {
-        let page = clerk.scan_keys(scan.clone()).await?;
-        next = scan.next(&page);
-        found.extend(matching_keys(page, &pattern));
+    while let Some(pair) = pairs.next().await {
+        found.extend(listed_key(pair?, &pattern));
         if found.len() > KEYS_COMMAND_RESULTS_MAX {
             return Err(err_reply(format!("more than {KEYS_COMMAND_RESULTS_MAX} keys match: use SCAN")));
         }
@@ -94,13 +97,9 @@ pub(in crate::redis) async fn keys(clerk: &Clerk, command: &RedisCommand) -> Com
     Ok(RespReply::Array(found))
 }
 
-/// Returns the keys of a page that match `pattern`.
-fn matching_keys(page: Page, pattern: &Glob) -> impl Iterator<Item = RespReply> {
-    page.pairs
-        .into_iter()
-        .map(|pair| pair.key)
-        .filter(|key| key != channels::PUBSUB_MESSAGES_KEY && pattern.matches(key))
-        .map(RespReply::Bulk)
+/// Returns the key of `pair` if it matches `pattern`.
+fn listed_key(Pair { key, .. }: Pair, pattern: &Glob) -> Option<RespReply> {
+    (key != channels::PUBSUB_MESSAGES_KEY && pattern.matches(&key)).then_some(RespReply::Bulk(key))
 }
 
 /// Removes all keys of one database. `SYNC` and `ASYNC` are accepted, and make no difference.
@@ -116,6 +115,26 @@ pub(in crate::redis) async fn flush_database(clerk: &Clerk, command: &RedisComma
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn keys_lists_a_key_that_is_being_renamed_under_one_name() {
+        let map = crate::Node::temporary().await.unwrap();
+        map.load((0..10_500).map(|number| (format!("m{number}"), ""))).await.unwrap();
+        map.put("a", "").await.unwrap();
+        let clerk = map.clerk();
+        let renames = tokio::spawn(async move {
+            for (old, new) in [("a", "z"), ("z", "a")].into_iter().cycle() {
+                clerk.apply(crate::Transaction::new().delete(old).put(new, "")).await.unwrap();
+            }
+        });
+
+        let command = RedisCommand::parse(vec!["KEYS".into(), "[az]".into()]).unwrap();
+        for _ in 0..20 {
+            let listed = keys(&map, &command).await.unwrap();
+            assert!(matches!(&listed, RespReply::Array(names) if names.len() == 1), "{listed:?}");
+        }
+        renames.abort();
+    }
 
     /// A page with values would end after a mebibyte.
     #[tokio::test]

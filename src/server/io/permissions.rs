@@ -401,9 +401,10 @@ mod tests {
             let scans =
                 [ReadSnapshotSelection::Page, ReadSnapshotSelection::PageBack, ReadSnapshotSelection::Count]
                     .map(|read| read(Scan::prefix(prefix)));
-            for read in
-                scans.into_iter().chain([ReadSnapshotSelection::Keys(vec![SelectedKey(prefix.into())])])
-            {
+            for read in scans.into_iter().chain(
+                [ReadSnapshotSelection::Keys, ReadSnapshotSelection::Ttls]
+                    .map(|read| read(vec![SelectedKey(prefix.into())])),
+            ) {
                 let request_body =
                     RequestBody::Stale(Query::Snapshot(ReadSnapshotRequest::Read(id, read).into()));
                 assert_eq!(is_allowed(&role, &request_body), may, "{request_body:?}");

@@ -124,7 +124,9 @@ fn expected_response(
             page.pairs.iter_mut().for_each(|pair| pair.value.clear());
             ReadSnapshotResponse::Page(page)
         }
-        ReadSnapshotSelection::PageWithTtls(_) => unreachable!("no reader asks for TTLs"),
+        ReadSnapshotSelection::PageWithTtls(_) | ReadSnapshotSelection::Ttls(_) => {
+            unreachable!("no reader asks for TTLs")
+        }
         ReadSnapshotSelection::Count(scan) => {
             let Page { pairs, more } = page(scan, false);
             ReadSnapshotResponse::Counted {
