@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pyo3::prelude::*;
-use raftmap::results::Pairs;
+use raftmap::results::{Bytes, Pairs};
 use raftmap::{Clerk, Error, Keys, Pair};
 use raftmap_process::fork::ForkGuarded;
 
 use crate::call::{Call, Length};
+use crate::failure::Failure;
 use crate::handle::Handle;
 
 /// The number of pairs in the first batch, which is the stream's first page.
@@ -38,11 +39,14 @@ struct Progress {
     pairs: Option<Pairs>,
     /// When the previous batch was taken, and the number of pairs that it could have.
     previous: Option<(Instant, usize)>,
+    /// The last key of the previous batch.
+    last_key: Option<Bytes>,
 }
 
 impl Listing {
     pub(crate) fn new(handle: Handle, keys: Keys, has_values: bool, is_reversed: bool) -> Self {
-        let progress = Progress { keys, has_values, is_reversed, pairs: None, previous: None };
+        let progress =
+            Progress { keys, has_values, is_reversed, pairs: None, previous: None, last_key: None };
         Self { handle, progress: ForkGuarded::new(Arc::new(progress.into())) }
     }
 }
@@ -53,7 +57,16 @@ impl Listing {
     fn next_page(&self) -> Call {
         let progress = Arc::clone(&self.progress);
         self.handle.call(Length::Short, async move |handle| {
-            let (pairs, may_have_more) = progress.lock().await.next_batch(handle.clerk()).await?;
+            let mut progress = progress.lock().await;
+            let (pairs, may_have_more) = match (progress.next_batch(handle.clerk()).await, &progress.last_key)
+            {
+                (Err(expired @ Error::SnapshotExpired), Some(last)) => {
+                    let last = handle.shown(last).0;
+                    let message = format!("{expired}, which is {:?}", String::from_utf8_lossy(&last));
+                    return Err(Failure::new("NotDone", message));
+                }
+                (batch, _) => batch?,
+            };
             Ok((handle.shown_pairs(pairs), may_have_more))
         })
     }
@@ -77,6 +90,7 @@ impl Progress {
             bytes += pair.key.len() + pair.value.len();
             batch.push(pair);
         }
+        self.last_key = batch.last().map(|pair| pair.key.clone());
         self.previous = Some((Instant::now(), length));
         Ok((batch, true))
     }

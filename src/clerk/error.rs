@@ -226,22 +226,23 @@ pub enum Error {
         is_write: bool,
     },
     /// The [`Snapshot`](crate::Snapshot) can no longer be read, or a [range](crate::Clerk::pairs) has lost its snapshot
-    /// and has changed. Start again, or read pages of different moments with [`scan`](crate::Clerk::scan).
+    /// and has changed. Begin a new range behind the last key that was read, or read pages of different moments with
+    /// [`scan`](crate::Clerk::scan).
     ///
     /// A snapshot expires five minutes after its last use. The oldest ones expire when a member's snapshots reach their
     /// limit on memory, or keep more than 96 replaced tables. A snapshot is also lost when its member stops or replaces
     /// its map to catch up with the leader, and while the client has no connection to that member.
     /// A member that repairs a damaged table replaces its map too.
     ///
-    /// The limit on memory is 1/32 of the member's memory, from 4 MiB to 256 MiB. If the map is served from disk, the limit
-    /// rises by the size of map that the member could keep in memory.
+    /// The limit on memory is the size of map that the member can keep in memory, plus 1/32 of its memory, from 4 MiB to
+    /// 256 MiB. One snapshot alone never reaches that limit, so a loop may rewrite all the pairs that it reads.
     ///
     /// A member keeps at most 4,096 snapshots for its clients. A long `range` call uses one of them.
     ///
     /// A private map's snapshots expire only if the map is [shared](crate::OpenOptions::shared).
     #[error(
-        "the read snapshot has expired, so the map cannot be read as it was: the snapshot was not used for five minutes, later \
-         writes have replaced too much of it, or its member is gone; start again, or read a shorter range at a time"
+        "the read snapshot has expired, so the map cannot be read as it was: the snapshot was not used for five minutes, too \
+         many snapshots keep old values, or its member is gone; take a new one, and let a loop go on behind its last key"
     )]
     SnapshotExpired,
     /// A condition of [`Attempt::when`](crate::Attempt::when) or [`Clerk::apply`](crate::Clerk::apply) was not met,

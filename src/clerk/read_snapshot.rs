@@ -39,7 +39,7 @@ const KEYS_OF_SMALL_COUNT_MAX: u32 = 256;
 /// releases the state.
 ///
 /// Reads from a snapshot need no quorum. They fail with [`Error::SnapshotExpired`] five minutes after the snapshot's last
-/// use, once later writes have replaced too much of its data, or if the member that holds it has stopped or is
+/// use, once several snapshots together keep too much replaced data, or if the member that holds it has stopped or is
 /// disconnected. A stream of the snapshot's pairs then ends with that error, and never continues in another state.
 ///
 /// The snapshots of a [private map](crate::Node::open) do not expire: each keeps the data that later writes replace in

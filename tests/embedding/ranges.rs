@@ -153,12 +153,16 @@ async fn short_ranges_and_small_counts_take_one_request_and_a_finished_range_hol
 #[tokio::test(flavor = "multi_thread")]
 async fn a_range_that_loses_its_snapshot_goes_on_only_if_that_shows_one_moment() {
     let mut nodes = Nodes::prepare(1);
-    // A thirty-second of that is for read snapshots.
-    nodes.spawn_with(1, |options| options.memory(128 << 20)).await;
+    // The read snapshots may keep 9 MiB of that.
+    nodes.spawn_with(1, |options| options.memory(32 << 20)).await;
     let whole = &nodes[1];
     let map = whole.within("rows/");
     let rewrite_ballast = async || {
-        whole.put_many((0..5_u8).map(|key| ([key], vec![key; 1 << 20]))).await.unwrap();
+        let mut later_snapshots = Vec::new();
+        for _ in 0..4 {
+            later_snapshots.push(whole.snapshot().await.unwrap());
+            whole.put_many((0..3_u8).map(|key| ([key], vec![key; 900 << 10]))).await.unwrap();
+        }
         // The node releases a snapshot just after it has answered the write, and before it takes the next request.
         whole.put("next", "").await.unwrap();
     };

@@ -5,7 +5,6 @@
 //! its memory, and can take it away when it expires. A guest of a shared map has a list of its own.
 
 use std::any::Any;
-use std::ops::RangeInclusive;
 use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -155,9 +154,8 @@ impl KeptStates for KeptList {
         self.0.load().slots.get_max().and_then(index_and_state)
     }
 
-    fn has_state_in_range(&self, indexes: &RangeInclusive<u64>) -> bool {
-        let list = self.0.load();
-        list.slots.get_next(&(*indexes.start(), 0)).is_some_and(|((index, _), _)| indexes.contains(index))
+    fn first_from(&self, first: u64) -> Option<(Index, Arc<PastState>)> {
+        self.0.load().slots.get_next(&(first, 0)).and_then(index_and_state)
     }
 
     fn release_oldest(&self) -> bool {

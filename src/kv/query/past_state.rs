@@ -2,7 +2,6 @@
 
 use std::any::Any;
 use std::fmt::Debug;
-use std::ops::RangeInclusive;
 use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,8 +100,8 @@ pub trait KeptStates: Any + Debug + Send + Sync + RefUnwindSafe {
     fn oldest(&self) -> Option<(Index, Arc<PastState>)>;
     /// Returns the state with the highest log index.
     fn newest(&self) -> Option<(Index, Arc<PastState>)>;
-    /// Returns whether any state has its log index in `indexes`.
-    fn has_state_in_range(&self, indexes: &RangeInclusive<u64>) -> bool;
+    /// Returns the state with the lowest log index from `first` on.
+    fn first_from(&self, first: u64) -> Option<(Index, Arc<PastState>)>;
     /// Takes the oldest state away from its client. Returns whether there was one.
     fn release_oldest(&self) -> bool;
     /// Takes away the states that have not been used for `lifetime`.

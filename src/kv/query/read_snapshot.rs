@@ -19,6 +19,11 @@
 //!
 //! A client may vanish without closing its read snapshots. The member therefore limits their number, their idle time and
 //! their memory, and releases the oldest first. A later read then gets [`ReadSnapshotResponse::Gone`].
+//!
+//! A loop that rewrites the pairs that it reads must reach its end. So the read snapshots together may keep a whole
+//! [memory share](crate::replica::tables::sizes) beyond their limit. One state never keeps more than that, although its
+//! charge may grow further, because it includes what short-lived later states have kept. So nothing is released while the
+//! states after the oldest are within the limit.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -137,10 +142,9 @@ pub struct ReadSnapshotLimits {
     pub count: usize,
     /// The time after its last use at which a read snapshot is released.
     pub lifetime: Duration,
-    /// The maximum memory in bytes that all read snapshots keep alive. Beyond it, the oldest are released.
+    /// The memory in bytes that all read snapshots may keep alive beyond one memory share.
     pub bytes: usize,
-    /// Whether that limit applies to kept states too. In a private map it does not, so that a loop can rewrite all the
-    /// pairs that it reads.
+    /// Whether that limit applies to kept states too. In the host of a shared map it does not.
     pub limits_kept_bytes: bool,
 }
 
@@ -169,8 +173,6 @@ pub struct ReadSnapshots {
     revision: u64,
     /// The flushed trees that some read snapshot may still hold.
     written_trees: Vec<FlushedTree>,
-    /// The allowance for flushed trees: so many of their bytes do not count against the memory limit.
-    written_bytes_max: u64,
 }
 
 /// A tree that the map has replaced by a table, but that older states still refer to.
@@ -180,15 +182,6 @@ struct FlushedTree {
     indexes: RangeInclusive<u64>,
     /// The memory of the tree in bytes.
     bytes: u64,
-}
-
-impl FlushedTree {
-    /// Returns whether one of these states refers to the tree.
-    fn is_retained(&self, held: &OrdMap<ReadSnapshotId, HeldState>, kept: Option<&dyn KeptStates>) -> bool {
-        let first = held.get_next(&ReadSnapshotId { index: Index(*self.indexes.start()), token: 0 });
-        first.is_some_and(|(id, _)| self.indexes.contains(&id.index.0))
-            || kept.is_some_and(|kept| kept.has_state_in_range(&self.indexes))
-    }
 }
 
 /// The state that one read snapshot holds.
@@ -311,14 +304,7 @@ impl ReadSnapshotSelection {
 impl ReadSnapshots {
     /// Creates an empty set of read snapshots. `kept` is the list for the clients in this process, if there are any.
     pub fn new(limits: ReadSnapshotLimits, kept: Option<Arc<dyn KeptStates>>) -> Self {
-        Self {
-            limits,
-            held: OrdMap::new(),
-            kept,
-            revision: 0,
-            written_trees: Vec::new(),
-            written_bytes_max: 0,
-        }
+        Self { limits, held: OrdMap::new(), kept, revision: 0, written_trees: Vec::new() }
     }
 
     /// Returns a cheap clone of the states that are currently held.
@@ -339,33 +325,40 @@ impl ReadSnapshots {
 
     /// Returns an upper bound of the memory in bytes that the read snapshots keep alive in addition to `map`.
     pub fn retained_bytes_bound(&self, map: &StateMachine) -> u64 {
-        let kept = self.kept.as_deref();
-        self.retained_overwritten_bytes(map, kept) + self.retained_flushed_tree_bytes(kept)
+        self.retained_bytes_from(0, map, self.kept.as_deref())
     }
 
-    /// Returns an upper bound of the overwritten pages that the held states and `kept` keep alive, in bytes.
-    fn retained_overwritten_bytes(&self, map: &StateMachine, kept: Option<&dyn KeptStates>) -> u64 {
-        let of_held = self.held.get_min().map(|(_, oldest)| oldest.state.overwritten_bytes(map));
-        let of_kept = kept.and_then(KeptStates::oldest).map(|(_, oldest)| oldest.overwritten_bytes(map));
-        of_held.max(of_kept).unwrap_or(0)
+    /// Returns an upper bound of the bytes that the states from the log index `first` on keep alive, of those that are held
+    /// or in `kept`.
+    fn retained_bytes_from(&self, first: u64, map: &StateMachine, kept: Option<&dyn KeptStates>) -> u64 {
+        let Some((_, oldest)) = self.first_state_from(first, kept) else { return 0 };
+        let flushed = self.written_trees.iter().filter(|tree| self.holds_tree_from(first, tree, kept));
+        oldest.overwritten_bytes(map) + flushed.map(|tree| tree.bytes).sum::<u64>()
     }
 
-    /// Returns the bytes of the flushed trees that the held states and `kept` keep alive.
-    fn retained_flushed_tree_bytes(&self, kept: Option<&dyn KeptStates>) -> u64 {
-        let retained = self.written_trees.iter().filter(|tree| tree.is_retained(&self.held, kept));
-        retained.map(|tree| tree.bytes).sum()
+    /// Returns whether a state from the log index `first` on refers to `tree`.
+    fn holds_tree_from(&self, first: u64, tree: &FlushedTree, kept: Option<&dyn KeptStates>) -> bool {
+        let state = self.first_state_from(first.max(*tree.indexes.start()), kept);
+        state.is_some_and(|(index, _)| tree.indexes.contains(&index.0))
     }
 
-    /// Records that the tree `frozen` has been flushed, so that a table has replaced it in `map`. From now on, read
-    /// snapshots may keep `allowance_bytes` of flushed trees in addition to their memory limit.
-    pub fn on_frozen_tree_written(&mut self, frozen: &FrozenTree, map: &StateMachine, allowance_bytes: u64) {
+    /// Returns the oldest state from the log index `first` on, of those that are held or in `kept`.
+    fn first_state_from(&self, first: u64, kept: Option<&dyn KeptStates>) -> Option<(Index, Arc<PastState>)> {
+        let held = self.held.get_next(&ReadSnapshotId { index: Index(first), token: 0 });
+        let held = held.map(|(id, held)| (id.index, Arc::clone(&held.state)));
+        held.into_iter().chain(kept.and_then(|kept| kept.first_from(first))).min_by_key(|(index, _)| *index)
+    }
+
+    /// Records that the tree `frozen` has been flushed, so that a table has replaced it in `map`.
+    pub fn on_frozen_tree_written(&mut self, frozen: &FrozenTree, map: &StateMachine) {
         // The tree began after the previous freeze. Every state from then until now holds it, either as the tree that
         // takes writes or as the frozen tree.
         let indexes = frozen.name().after..=map.applied_index().0;
         self.written_trees.push(FlushedTree { indexes, bytes: frozen.memory_bytes() });
 
-        self.written_trees.retain(|tree| tree.is_retained(&self.held, self.kept.as_deref()));
-        self.written_bytes_max = allowance_bytes;
+        let mut trees = std::mem::take(&mut self.written_trees);
+        trees.retain(|tree| self.holds_tree_from(0, tree, self.kept.as_deref()));
+        self.written_trees = trees;
     }
 
     /// Releases the oldest read snapshot, and returns whether it did. Read snapshots with an unlimited lifetime are
@@ -416,7 +409,7 @@ impl ReadSnapshots {
             }
             ReadSnapshotRequest::Close(id) => {
                 self.release(*id);
-                self.enforce_memory_limit(map);
+                self.prepare_for_writes(map);
                 (id.index, ReadSnapshotResponse::Gone)
             }
         })
@@ -454,8 +447,11 @@ impl ReadSnapshots {
     }
 
     /// Releases the oldest read snapshots until the rest keep no more memory alive than the limit allows.
-    pub fn enforce_memory_limit(&mut self, map: &mut StateMachine) {
-        while self.exceeds_memory_limit(map) && self.release_oldest_state(self.limits.limits_kept_bytes) {}
+    /// `share_bytes` is the node's memory share.
+    pub fn enforce_memory_limit(&mut self, map: &mut StateMachine, share_bytes: u64) {
+        while self.exceeds_memory_limit(map, share_bytes)
+            && self.release_oldest_state(self.limits.limits_kept_bytes)
+        {}
         self.prepare_for_writes(map);
     }
 
@@ -468,13 +464,14 @@ impl ReadSnapshots {
         map.count_pages_left_to(newest.as_ref().map(|(_, state)| &**state));
     }
 
-    /// Returns whether the read snapshots keep too much memory alive. Flushed trees have an allowance of their own.
+    /// Returns whether the read snapshots keep too much memory alive.
     #[inline]
-    fn exceeds_memory_limit(&self, map: &StateMachine) -> bool {
+    fn exceeds_memory_limit(&self, map: &StateMachine, share_bytes: u64) -> bool {
         let kept = self.kept.as_deref().filter(|_| self.limits.limits_kept_bytes);
-        let overwritten = self.retained_overwritten_bytes(map, kept);
-        let flushed = self.retained_flushed_tree_bytes(kept).saturating_sub(self.written_bytes_max);
-        overwritten + flushed > self.limits.bytes as u64
+        let Some((oldest, _)) = self.first_state_from(0, kept) else { return false };
+        let limit = self.limits.bytes as u64;
+        self.retained_bytes_from(oldest.0, map, kept) > limit.saturating_add(share_bytes)
+            && self.retained_bytes_from(oldest.0 + 1, map, kept) > limit
     }
 
     /// Releases all read snapshots. Call this when the map is replaced, because each would keep the whole old map

@@ -81,21 +81,25 @@ fn a_read_snapshot_is_charged_for_the_ttls_that_writes_replace() {
     touch_all(&mut map, 500);
     open_read_snapshot(held, &mut map, 1);
     touch_all(&mut map, 900);
-    held.enforce_memory_limit(&mut map);
-    assert!(!is_held(held, &mut map, 1));
+    assert!(held.retained_bytes_bound(&map) > LIMITS.bytes as u64);
 }
 
 #[test]
-fn a_read_snapshot_survives_rewrites_of_few_keys_and_expires_once_too_many_pages_are_replaced() {
+fn the_oldest_read_snapshot_expires_once_all_exceed_the_share_and_the_later_ones_the_limit() {
     let (mut map, held) = (map_with_pairs(10_000), &mut ReadSnapshots::new(LIMITS, None));
-    let mut write = |held: &mut ReadSnapshots, keys: &mut dyn Iterator<Item = u64>, token| {
-        open_read_snapshot(held, &mut map, token);
+    let mut write = |opens: bool, keys: std::ops::Range<u64>, share_bytes| {
+        if opens {
+            map.applied.index.0 += 1;
+            open_read_snapshot(held, &mut map, 1);
+        }
         keys.for_each(|key| _ = map.pairs.put(&key.to_be_bytes(), &[1; 100], 2).unwrap());
-        held.enforce_memory_limit(&mut map);
-        [1, 2].map(|token| is_held(held, &mut map, token))
+        held.enforce_memory_limit(&mut map, share_bytes);
+        held.count()
     };
-    assert_eq!(write(held, &mut (0..100_000).map(|turn| turn % 200), 1), [true, false]);
-    assert_eq!(write(held, &mut (200..400), 2), [false, true]);
+    assert_eq!(write(true, 0..10_000, 0), 1, "one alone may keep the whole map");
+    assert_eq!((0..100).map(|turn| write(turn == 0, 0..200, 0)).last(), Some(2), "a page counts once");
+    assert_eq!(write(false, 200..1_000, 2_000_000), 2);
+    assert_eq!(write(false, 0..0, 1_000_000), 1);
 }
 
 #[test]

@@ -216,7 +216,7 @@ impl Replica {
     /// This is the last step of every `advance`, so it also passes the newly applied state on to those who wait for it:
     /// the in-process client gets a new lent map, and transactions get their [turn](crate::replica::machine::turns).
     pub(super) fn answer_reads(&mut self, now: Duration, effects: &mut impl ReplicaEnvironment) {
-        self.read_snapshots.enforce_memory_limit(&mut self.map);
+        self.read_snapshots.enforce_memory_limit(&mut self.map, self.tables.sizes().held_tree_bytes);
 
         // Mark the reads as ready whose index has been applied.
         self.pending.release_reads_through(self.map.applied_index());

@@ -291,7 +291,7 @@ impl Replica {
         let Some(frozen) = self.tables.on_flushed(&mut self.map, table) else { return };
 
         self.snapshot.on_memtable_flushed();
-        self.read_snapshots.on_frozen_tree_written(&frozen, &self.map, self.tables.sizes().held_tree_bytes);
+        self.read_snapshots.on_frozen_tree_written(&frozen, &self.map);
         effects.start_job(BackgroundJob::Tables(TableJob::DropTree(frozen)));
     }
 

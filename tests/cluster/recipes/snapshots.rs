@@ -83,19 +83,29 @@ async fn a_read_snapshot_is_tied_to_its_member_and_ends_when_that_member_stops()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_snapshot_that_retains_too_much_memory_expires() {
+async fn a_loop_rewrites_all_its_values_but_many_read_snapshots_cannot_keep_a_copy_each() {
     let mut nodes = Nodes::prepare(1);
-    // A thirty-second of that is for read snapshots.
-    nodes.spawn_with(1, |options| options.memory(128 << 20)).await;
+    // The read snapshots may keep 12 MiB of that.
+    nodes.spawn_with(1, |options| options.memory(48 << 20)).await;
     let map = &nodes[1];
-    let write = async |keys: std::ops::Range<u8>| {
-        map.put_many(keys.map(|key| ([key], vec![key; 1 << 20]))).await.unwrap()
-    };
-    write(0..6).await;
-    let snapshot = map.snapshot().await.unwrap();
-    write(0..3).await;
-    assert_eq!(snapshot.count(Keys::all()).await.unwrap(), 6);
-    write(3..6).await;
+    let rows = |byte| (0..60_u8).map(move |key| ([key], vec![byte; 100_000]));
+    map.load(rows(0)).await.unwrap();
+    for (byte, client) in [(0, nodes.clerk()), (1, map.with_reads(Reads::Newest))] {
+        let (mut pairs, mut rewritten) = (client.range(Keys::all()), 0);
+        while let Some(pair) = pairs.next().await.transpose().unwrap() {
+            assert_eq!(pair.value[0], byte);
+            client.put(pair.key, vec![byte + 1; 100_000]).await.unwrap();
+            rewritten += 1;
+        }
+        assert_eq!(rewritten, 60);
+    }
+
+    let mut snapshots = Vec::new();
+    for byte in 0..3 {
+        snapshots.push(map.snapshot().await.unwrap());
+        map.load(rows(byte)).await.unwrap();
+    }
+    let snapshot = &snapshots[0];
     // The node releases the snapshot just after it has answered the write, and before it takes the next request.
     map.put("next", "").await.unwrap();
     assert!(matches!(snapshot.count(Keys::all()).await, Err(Error::SnapshotExpired)));
