@@ -42,7 +42,7 @@ pub enum Clause {
     /// Step: add this amount to the key's number.
     Add(i64),
     /// Step: store this value under a new key, which begins with the line's key.
-    Insert(Vec<u8>),
+    Push(Vec<u8>),
     /// Step: remove all keys that begin with the line's key.
     Clear,
     /// Step: set the key's TTL.
@@ -53,7 +53,7 @@ impl Clause {
     /// Returns the value that the clause carries, which is empty for a clause without one.
     fn value(&self) -> &[u8] {
         match self {
-            Self::Holds(value) | Self::Put(value) | Self::Append(value) | Self::Insert(value) => value,
+            Self::Holds(value) | Self::Put(value) | Self::Append(value) | Self::Push(value) => value,
             Self::At(_) | Self::Present | Self::Delete | Self::Add(_) | Self::Clear | Self::Touch => &[],
         }
     }
@@ -64,7 +64,7 @@ impl Clause {
 pub struct ClauseLine {
     /// The line number, from 1.
     pub line: usize,
-    /// The key, or for `Insert` and `Clear` the prefix of keys.
+    /// The key, or for `Push` and `Clear` the prefix of keys.
     pub key: Vec<u8>,
     /// The condition or step for the key.
     pub part: Clause,
@@ -118,13 +118,13 @@ impl UnvalidatedTransactionLine {
             (None, Some("append")) => Clause::Append(value()?),
             (None, Some("delete")) => Clause::Delete,
             (None, Some("add")) => Clause::Add(self.by.ok_or("has no `by`")?),
-            (None, Some("insert")) => Clause::Insert(value()?),
+            (None, Some("push" | "insert")) => Clause::Push(value()?),
             (None, Some("clear")) => Clause::Clear,
             (None, Some("touch")) if self.for_ms.is_none() => return Err("has no `for_ms`".into()),
             (None, Some("touch")) => Clause::Touch,
             (None, Some(other)) => {
                 return Err(format!(
-                    "`do` is `{other}`, it can be put, append, delete, add, insert, clear or touch"
+                    "`do` is `{other}`, it can be put, append, delete, add, push, clear or touch"
                 ));
             }
             (None, None) | (Some(_), Some(_)) => {
@@ -139,9 +139,9 @@ impl UnvalidatedTransactionLine {
     /// Refuses fields that do not apply to the line's clause `part`, which would otherwise be silently ignored.
     fn check_fields_apply_to(&self, part: &Clause) -> Result<(), String> {
         let takes_value =
-            matches!(part, Clause::Holds(_) | Clause::Put(_) | Clause::Append(_) | Clause::Insert(_));
+            matches!(part, Clause::Holds(_) | Clause::Put(_) | Clause::Append(_) | Clause::Push(_));
         let has_value = self.value.is_some() || self.value_base64.is_some();
-        let takes_ttl = matches!(part, Clause::Put(_) | Clause::Add(_) | Clause::Insert(_) | Clause::Touch);
+        let takes_ttl = matches!(part, Clause::Put(_) | Clause::Add(_) | Clause::Push(_) | Clause::Touch);
         let takes_version = self.when.as_deref() == Some("at");
         let takes_all = *part == Clause::Clear && self.key.is_none() && self.key_base64.is_none();
 
@@ -228,7 +228,7 @@ fn parse_transaction_line(line: usize, text: &[u8]) -> Result<ClauseLine, String
     if key.is_empty() && part == Clause::Clear && !raw.all {
         return Err(r#"has an empty key, which would clear the whole map: if that is meant, write {"do":"clear","all":true}"#.into());
     }
-    if key.is_empty() && !matches!(part, Clause::Insert(_) | Clause::Clear) {
+    if key.is_empty() && !matches!(part, Clause::Push(_) | Clause::Clear) {
         return Err("has an empty key".into());
     }
 
@@ -253,7 +253,8 @@ mod tests {
         check(r#"{"do":"append","key":"k","value":""}"#, Clause::Append(vec![]));
         check(r#"{"do":"delete","key":"k"}"#, Clause::Delete);
         check(r#"{"do":"add","key":"k","by":-3}"#, Clause::Add(-3));
-        check(r#"{"do":"insert","key":"k","value":"v"}"#, Clause::Insert(b"v".to_vec()));
+        check(r#"{"do":"push","key":"k","value":"v"}"#, Clause::Push(b"v".to_vec()));
+        check(r#"{"do":"insert","key":"k","value":"v"}"#, Clause::Push(b"v".to_vec()));
         check(r#"{"do":"clear","key":"k"}"#, Clause::Clear);
     }
 

@@ -34,10 +34,10 @@ FILE has one condition or step per line: up to 4,096 of each, within about 1 MiB
   {\"when\":\"holds\",\"key\":\"state\",\"value\":\"open\"}
   {\"do\":\"put\",\"key\":\"order/1\",\"value\":\"tea\"}   also `append`
   {\"do\":\"add\",\"key\":\"orders\",\"by\":1}           a decimal number; an absent key counts as 0
-  {\"do\":\"insert\",\"key\":\"log/\",\"value\":\"…\"}     creates a key with this prefix, sorted after earlier ones
+  {\"do\":\"push\",\"key\":\"log/\",\"value\":\"…\"}       creates a key with this prefix, sorted after earlier ones
   {\"do\":\"delete\",\"key\":\"draft/1\"}
   {\"do\":\"clear\",\"key\":\"tmp/\"}                  deletes a prefix (1,024 keys at most); \"all\":true instead of a key matches all
-  {\"do\":\"touch\",\"key\":\"cart\",\"for_ms\":5000}    sets a TTL; `put`, `add` and `insert` also take for_ms
+  {\"do\":\"touch\",\"key\":\"cart\",\"for_ms\":5000}    sets a TTL; `put`, `add` and `push` also take for_ms
 
 Give binary data as base64 in `key_base64` and `value_base64`. With --json the result has done, version and number (the sum of \
 the last `add`, or how many keys the last `clear` deleted); or done, line and current if a condition is not met.
@@ -139,15 +139,15 @@ fn add_line_to_transaction(
         (Clause::Present, _) => transaction.when(Condition::present(key)),
         (Clause::Holds(value), _) => transaction.when(Condition::holds(key, value)),
 
-        // Steps. The library calls an insert `push`, and `keep` removes a key's TTL.
+        // Steps. `keep` removes a key's TTL.
         (Clause::Put(value), Some(ttl)) => transaction.put_for(key, value, ttl),
         (Clause::Put(value), None) => transaction.put(key, value),
         (Clause::Append(value), _) => transaction.append(key, value),
         (Clause::Delete, _) => transaction.delete(key),
         (Clause::Add(by), Some(ttl)) => transaction.add_for(key, by, ttl),
         (Clause::Add(by), None) => transaction.add(key, by),
-        (Clause::Insert(value), Some(ttl)) => transaction.push_for(key, value, ttl),
-        (Clause::Insert(value), None) => transaction.push(key, value),
+        (Clause::Push(value), Some(ttl)) => transaction.push_for(key, value, ttl),
+        (Clause::Push(value), None) => transaction.push(key, value),
         (Clause::Touch, Some(ttl)) => transaction.touch(key, ttl),
         (Clause::Touch, None) => transaction.keep(key),
         (Clause::Clear, _) => transaction.clear(Keys::prefix(key)),
