@@ -41,8 +41,9 @@ pub(crate) struct Connector(Arc<Runtime>);
 impl Connector {
     /// `shared_dir` is the directory of the map that [`Self::open`] is going to open, if any.
     #[new]
-    fn new(shared_dir: Option<PathBuf>) -> PyResult<Self> {
-        Ok(Self(Arc::new(Runtime::start(shared_dir.as_deref())?)))
+    fn new(py: Python<'_>, shared_dir: Option<PathBuf>) -> PyResult<Self> {
+        let runtime = Runtime::start(shared_dir.as_deref());
+        Ok(Self(Arc::new(runtime.map_err(|error| Failure::from(error).into_exception(py))?)))
     }
 
     fn open(&self, dir: PathBuf, memory: u64, may_create: bool, timeout: Option<Seconds>) -> Call {

@@ -30,7 +30,8 @@ mod watch;
 use std::ffi::OsString;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-#[pyo3::pymodule]
+// The waits and the exit rely on the GIL, so a free-threaded Python must turn it on.
+#[pyo3::pymodule(gil_used = true)]
 mod _native {
     #[pymodule_export]
     use crate::call::{Call, Wakeups};

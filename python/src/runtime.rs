@@ -10,6 +10,8 @@ use std::{fs, io, process};
 
 use pyo3::prelude::*;
 use raftmap_process::fork::{self, ForkGuarded};
+use raftmap_process::runtime::on_new_thread;
+use raftmap_process::threads;
 use tokio::runtime::{Builder, EnterGuard, Handle};
 use tokio::task::JoinError;
 
@@ -19,8 +21,6 @@ use crate::locked;
 /// How long a call waits before the log names the process that it waits for. This is also the least time between two such
 /// warnings. `python/raftmap/_wait.py` has the same figure.
 pub(crate) const SLOW_CALL: Duration = Duration::from_secs(5);
-/// How long a thread for blocking work stays after its work.
-const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(100);
 
 /// The place of a value that only the process which created it may use, take or drop.
 pub(crate) struct Slot<T>(ForkGuarded<Mutex<Option<T>>>);
@@ -70,8 +70,9 @@ pub(crate) struct Runtime {
 impl Runtime {
     /// Starts the runtime of a map that is shared in `dir`, or with `None` of a cluster.
     pub(crate) fn start(dir: Option<&Path>) -> io::Result<Self> {
+        threads::check_one_can_start()?;
         let mut builder = Builder::new_multi_thread();
-        builder.worker_threads(1).thread_name("raftmap-python").thread_keep_alive(IDLE_THREAD_LIFETIME);
+        builder.worker_threads(1).thread_name("raftmap-python");
         let runtime = builder.enable_time().build()?;
 
         Ok(Self {
@@ -120,11 +121,11 @@ impl Drop for Runtime {
     }
 }
 
-/// Runs `work` on a thread of the current runtime. The work goes on if the future is dropped.
+/// Runs `work` on a thread of its own. The work goes on if the future is dropped.
 pub(crate) async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
-    on_runtime(async { tokio::task::spawn_blocking(work).await }).await?.map_err(bug)
+    Ok(on_new_thread(work).await?)
 }
 
 /// Runs `work` on the current runtime's own thread, so that a thread that it starts inherits that one's signal mask. The

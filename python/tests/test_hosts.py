@@ -1,12 +1,19 @@
-"""What servers that are written in C do to Python: a fork without its hooks, and an exit from an exit handler."""
+"""What servers that are written in C do to Python: a fork without its hooks, and an exit from an exit handler.
+
+The last test has a limit that the operator of such a server may set.
+"""
 
 import ctypes
 import os
+import subprocess
 import sys
 import threading
 import time
+from contextlib import nullcontext
+from itertools import count
 
 import pytest
+from conftest import PATIENCE
 from programs import LONG_TTL, is_free, run
 
 import raftmap
@@ -86,3 +93,27 @@ def test_the_exit_outlasts_a_finalizer_within_a_daemon_threads_call(tmp_path):
         sys.kept_to_the_end = [Slow(), Slow()]
 
     run(program, tmp_path)
+
+
+@pytest.mark.parametrize("is_guest", [False, True])
+def test_an_open_without_the_space_for_its_threads_names_the_limit(tmp_path, is_guest):
+    # The stacks are so large that only they can reach the limit.
+    program = """if True:
+        import raftmap, re, resource, sys
+        used = int(re.search(r"VmSize:\\s*(\\d+)", open("/proc/self/status").read())[1]) << 10
+        resource.setrlimit(resource.RLIMIT_AS, (used + (int(sys.argv[2]) << 27) + (100 << 20),) * 2)
+        try:
+            raftmap.open(sys.argv[1])["a"] = 1
+        except raftmap.Error as error:
+            print(error)
+    """
+    environment = os.environ | {"RUST_MIN_STACK": str(1 << 27)}
+    with raftmap.open(tmp_path) if is_guest else nullcontext():
+        for stacks in count():
+            command = [sys.executable, "-c", program, tmp_path, str(stacks)]
+            run = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE, check=True)
+            assert "panicked" not in run.stderr
+            if not run.stdout:
+                break
+            assert "`ulimit -v`" in run.stdout
+    assert stacks > 1

@@ -69,8 +69,7 @@ impl TokioExecutor {
     /// Creates an executor without a thread, for calls that fail at once. Those calls may create timers, but no timer
     /// fires.
     pub(super) fn threadless_for_failing_calls() -> Self {
-        let runtime = Runtime::start(&mut Builder::new_current_thread(), IoDriver::Own, || ());
-        Self { runtime: runtime.ok(), for_application: OnceLock::new() }
+        Self { runtime: Runtime::without_threads().ok(), for_application: OnceLock::new() }
     }
 
     /// Returns the executor for the application's futures. It starts on first use, and ends together with `self`.

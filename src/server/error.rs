@@ -215,6 +215,9 @@ pub enum StartError {
         "internal error while opening the data directory: leave the directory as it is, and report this bug"
     )]
     Panicked(#[source] JoinError),
+    /// The process may start no more threads. The message names the limits.
+    #[error(transparent)]
+    NoThread(io::Error),
     /// Another program's file in the directory has a name that a map needs. Nothing was touched.
     #[error("{} is not raftmap's, which needs that name: move it, or give the map a directory of its own", path.display())]
     #[non_exhaustive]
@@ -325,6 +328,7 @@ impl StartError {
             | Self::OutOfReach { .. }
             | Self::NotAlone { .. }
             | Self::NoRuntime
+            | Self::NoThread(_)
             | Self::Memory(_)
             | Self::Network(_)
             | Self::NotReady(_) => false,
@@ -332,8 +336,11 @@ impl StartError {
     }
 }
 
-/// Returns the error for a task that panicked, or was cancelled by the end of its runtime, while it opened the
-/// directory.
-pub(crate) fn open_task_error(error: JoinError) -> StartError {
-    if error.is_panic() { StartError::Panicked(error) } else { StartError::NoRuntime }
+/// Returns the error for work on the directory that found no thread, panicked, or was cancelled by the end of its runtime.
+pub(crate) fn open_task_error(error: io::Error) -> StartError {
+    match error.downcast::<JoinError>() {
+        Ok(error) if error.is_panic() => StartError::Panicked(error),
+        Ok(_) => StartError::NoRuntime,
+        Err(error) => StartError::NoThread(error),
+    }
 }

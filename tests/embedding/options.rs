@@ -53,7 +53,6 @@ fn locks_semaphores_elections_and_claims_work_beyond_the_quota() {
     assert!(matches!(map.put_for("cached", "", DEADLINE), Err(Error::QuotaExceeded { .. })));
 }
 
-/// A library cannot keep glibc's allocator from reserving address space for each thread.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[test]
 fn a_map_moves_to_tables_early_under_a_limit_on_address_space() {
@@ -74,8 +73,10 @@ fn a_map_moves_to_tables_early_under_a_limit_on_address_space() {
         for number in 0..400_u32 {
             map.put(number.to_be_bytes(), vec![0; 100_000]).unwrap();
         }
-        assert!(has_table(), "it counts on space that the threads reserve");
+        assert!(has_table());
         assert_eq!(map.pairs(raftmap::Keys::all()).map(Result::unwrap).count(), 400);
+        let left_to_the_program = Vec::<u8>::new().try_reserve_exact(280 << 20);
+        assert!(left_to_the_program.is_ok(), "the allocator has reserved an arena for each thread");
         map.close().unwrap();
     });
 }

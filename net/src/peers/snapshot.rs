@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut, Bytes, BytesMut};
 use quinn::{Connection, RecvStream, SendStream, WriteError};
 use raftmap_process::error::{apply, debug_with_message};
-use raftmap_process::runtime::spawn_blocking;
+use raftmap_process::runtime::spawn_pooled;
 use tokio::sync::{mpsc, oneshot};
 
 use super::PeerTransportState;
@@ -349,7 +349,7 @@ impl PieceRead {
         }
 
         let body = body.clone();
-        let thread = spawn_blocking(move || body.read(offset, length));
+        let thread = spawn_pooled(move || body.read(offset, length));
         Some(Self { offset, length, thread })
     }
 
@@ -581,7 +581,7 @@ impl SnapshotWriterHandle {
 
         let reporter = shared.tasks.panic_reporter("snapshot writer");
         let shared = shared.clone();
-        spawn_blocking(move || {
+        spawn_pooled(move || {
             let _reporter = reporter;
             let verdict = write_received_snapshot(&shared, offer, accept, inbox);
             // The receiving task may be gone.

@@ -155,7 +155,9 @@ impl KeptStates for KeptList {
     }
 
     fn first_from(&self, first: u64) -> Option<(Index, Arc<PastState>)> {
-        self.0.load().slots.get_next(&(first, 0)).and_then(index_and_state)
+        let list = self.0.load();
+        let ((index, _), slot) = list.slots.get_next(&(first, 0))?;
+        Some((Index(*index), slot.state.load_full()?))
     }
 
     fn release_oldest(&self) -> bool {

@@ -63,11 +63,7 @@ impl Clerk {
             },
             Ok,
         );
-        let failed = |error| {
-            Error::Other(
-                format!("cannot start the thread that renews leases: {error}; raise `ulimit -u`").into(),
-            )
-        };
+        let failed = |error| Error::Other(format!("cannot renew leases: {error}").into());
         Ok(runtime.insert(started.map_err(failed)?).handle().clone())
     }
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use raftmap_process::runtime::{boxed, spawn_blocking};
+use raftmap_process::runtime::{boxed, spawn_pooled};
 
 use crate::clerk::Clerk;
 use crate::clerk::connection::kept_list::KeptState;
@@ -89,7 +89,7 @@ async fn read_on_other_thread(
     // The caller may be polled outside any runtime, so a task of the client's runtime has the timer.
     let deadline = clerk.deadline;
     let task = clerk.shared.runtime.spawn(boxed(async move {
-        tokio::time::timeout(deadline, spawn_blocking(move || state.blocking_clone().read(&read))).await
+        tokio::time::timeout(deadline, spawn_pooled(move || state.blocking_clone().read(&read))).await
     }));
     match task.await {
         Ok(Ok(Ok(result))) => Ok(result),

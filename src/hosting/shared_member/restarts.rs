@@ -55,6 +55,7 @@ impl RestartPauses {
             StartError::Network(_)
             | StartError::Identity(_)
             | StartError::Io { .. }
+            | StartError::NoThread(_)
             | StartError::NotReady(_) => true,
             StartError::Storage(_)
             | StartError::Config(_)

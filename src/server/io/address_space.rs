@@ -2,13 +2,14 @@
 //!
 //! Unlike RAM and cgroups, these limits also count memory that is mapped but never used. Both count the stacks of
 //! threads. The limit on address space also counts the program's code, and the *arena* of 64 MiB that glibc's allocator
-//! reserves for each thread. A thread cannot use the arena of another thread, so the process aborts once any thread has
+//! reserves for each thread, up to a [maximum](limit_arenas). A thread cannot use the arena of another thread, so the process aborts once any thread has
 //! used up its own arena and the rest of the limit.
 //!
 //! This module subtracts those mappings from the limits, and `memory` compares the result with the other limits.
 
 use std::sync::OnceLock;
 
+use raftmap_process::threads::limit_arenas;
 use rustix::process::{Resource, getrlimit};
 
 use super::memory::read_proc_file;
@@ -21,9 +22,6 @@ const MAPPED_BUFFER_BYTES: u64 = 16 << 20;
 
 /// The bytes of address space that glibc reserves for an arena. Each thread gets its own arena, up to a maximum number.
 const MALLOC_ARENA_BYTES: u64 = 64 << 20;
-
-/// A warning is logged if the arenas take more than one part in this many of the limit on address space.
-const ARENA_WARNING_DIVISOR: u64 = 4;
 
 /// What the process had mapped when its first node started, and how many arenas it may add.
 #[derive(Clone, Copy, Debug)]
@@ -56,21 +54,11 @@ pub(super) fn usable_address_space_bytes(threads: impl FnOnce() -> u64) -> Optio
         return None;
     }
 
-    let threads = threads();
-    let usage = INITIAL_MAPPINGS.get_or_init(|| {
-        let usage = InitialUsage::measure();
-        if let Some(limit) = address_space
-            && usage.arena_bytes(threads) > limit / ARENA_WARNING_DIVISOR
-        {
-            tracing::warn!(
-                "the allocator reserves much of this process's limit on address space, which lowers the quota: start the process \
-                 with MALLOC_ARENA_MAX=1"
-            );
-        }
-        usage
-    });
-
-    usage.bytes_left_within_rlimits(address_space, data, threads)
+    INITIAL_MAPPINGS.get_or_init(InitialUsage::measure).bytes_left_within_rlimits(
+        address_space,
+        data,
+        threads(),
+    )
 }
 
 impl InitialUsage {
@@ -83,7 +71,9 @@ impl InitialUsage {
         let variable = |name| std::env::var(name).ok();
         let uses_glibc = cfg!(all(target_os = "linux", target_env = "gnu"));
         let extra_arenas = if uses_glibc {
-            malloc_arenas_max(variable("GLIBC_TUNABLES"), variable("MALLOC_ARENA_MAX")) - 1
+            limit_arenas().unwrap_or_else(|| {
+                malloc_arenas_max(variable("GLIBC_TUNABLES"), variable("MALLOC_ARENA_MAX"))
+            }) - 1
         } else {
             0
         };

@@ -10,6 +10,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::panic::{self, AssertUnwindSafe};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};
 
@@ -71,6 +72,19 @@ impl Runtime {
     /// # Errors
     /// The system is out of threads or descriptors.
     pub fn start(builder: &mut Builder, driver: IoDriver, on_thread_start: fn()) -> io::Result<Self> {
+        threads::check_one_can_start()?;
+        Self::build(builder, driver, on_thread_start)
+    }
+
+    /// Builds a runtime that has no thread, so that none of its timers fires.
+    ///
+    /// # Errors
+    /// The system is out of memory.
+    pub fn without_threads() -> io::Result<Self> {
+        Self::build(&mut Builder::new_current_thread(), IoDriver::Own, || ())
+    }
+
+    fn build(builder: &mut Builder, driver: IoDriver, on_thread_start: fn()) -> io::Result<Self> {
         // `reactor` watches this runtime's sockets. `owned_reactor` is the same, if this runtime must also close it.
         let (reactor, owned_reactor) = match (driver, current_reactor()) {
             (IoDriver::Tokio, _) => {
@@ -162,9 +176,42 @@ pub fn boxed<'a, T>(future: impl Future<Output = T> + Send + 'a) -> Boxed<'a, T>
     Box::pin(future)
 }
 
-/// Calls [`tokio::task::spawn_blocking`] under [`with_pool_signal_mask`].
-pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+/// Calls [`tokio::task::spawn_blocking`] under [`with_pool_signal_mask`]. If no thread can be started, `work` waits until the
+/// pool gets one for later work.
+pub fn spawn_pooled<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     with_pool_signal_mask(|| tokio::task::spawn_blocking(work))
+}
+
+/// Runs `work` on another thread: a new one in a runtime of the library, and one of the pool in a runtime of the program. The
+/// work goes on if the future is dropped.
+///
+/// # Errors
+/// No thread can be started; or `work` has panicked or its runtime has ended, and the error holds a
+/// [`JoinError`](tokio::task::JoinError).
+pub async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    if current_info().is_some() {
+        on_new_thread(work).await
+    } else {
+        spawn_pooled(work).await.map_err(io::Error::other)
+    }
+}
+
+/// Runs `work` on a new thread, in the context of the current runtime. The work goes on if the future is dropped.
+///
+/// # Errors
+/// As [`spawn_blocking`].
+pub async fn on_new_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    let (runtime, (sender, receiver)) = (Handle::current(), tokio::sync::oneshot::channel());
+    threads::spawn("raftmap-wait", move || {
+        let _context = runtime.enter();
+        let _has_left = sender.send(panic::catch_unwind(AssertUnwindSafe(work)));
+    })?;
+
+    match receiver.await.map_err(io::Error::other)? {
+        Ok(result) => Ok(result),
+        // Only a task can make a `JoinError` of a panic.
+        Err(cause) => tokio::spawn(async { panic::resume_unwind(cause) }).await.map_err(io::Error::other),
+    }
 }
 
 /// Resolves a host name and port, like [`tokio::net::lookup_host`], but under [`with_pool_signal_mask`]. The

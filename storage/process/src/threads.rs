@@ -30,7 +30,7 @@ thread_local! {
 /// Starts a thread of the library, with asynchronous signals blocked.
 ///
 /// # Errors
-/// The system is out of threads or memory.
+/// The system is out of threads or memory. The message names the limits.
 pub fn spawn<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
@@ -43,12 +43,51 @@ fn spawn_boxed<T: Send + 'static>(
     name: &str,
     work: Box<dyn FnOnce() -> T + Send>,
 ) -> io::Result<JoinHandle<T>> {
-    with_signals_blocked(|| {
+    limit_arenas();
+    let spawned = with_signals_blocked(|| {
         Builder::new().name(name.into()).spawn(|| {
             mark_library_thread();
             work()
         })
+    });
+    spawned.map_err(|error| {
+        let advice = "raise `ulimit -u` or `ulimit -v`, or the container's limit on processes";
+        io::Error::new(error.kind(), format!("cannot start a thread: {error}; {advice}"))
     })
+}
+
+/// Fails unless a thread can be started. Call this before tokio starts one, because tokio panics or waits for ever instead.
+///
+/// # Errors
+/// As [`spawn`].
+pub fn check_one_can_start() -> io::Result<()> {
+    // A thread counts against the limit for a moment after it was joined. The inner one is gone when the outer one ends.
+    let join = |thread: JoinHandle<io::Result<()>>| thread.join().unwrap_or(Ok(()));
+    join(spawn("raftmap-trial", move || join(spawn("raftmap-trial", || Ok(()))?))?)
+}
+
+/// Returns the most *arenas* that glibc's allocator creates in this process, if the library has set that number.
+///
+/// The allocator reserves 64 MiB of address space for the arena of each new thread, until none is left. Under `ulimit -v`,
+/// the library's threads would so take the space of later stacks, and of the program's own heap. This call therefore
+/// confines the arenas to a sixteenth of such a limit, unless the environment chooses their number.
+pub fn limit_arenas() -> Option<u64> {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    {
+        const ADDRESS_SPACE_PER_ARENA: u64 = 16 * (64 << 20);
+
+        let limit = rustix::process::getrlimit(rustix::process::Resource::As).current?;
+        let tunables = std::env::var("GLIBC_TUNABLES").unwrap_or_default();
+        if std::env::var_os("MALLOC_ARENA_MAX").is_some() || tunables.contains("arena_max") {
+            return None;
+        }
+        let arenas = libc::c_int::try_from(1 + limit / ADDRESS_SPACE_PER_ARENA).ok()?;
+        // SAFETY: the call takes the allocator's lock, and sets one number.
+        unsafe { libc::mallopt(libc::M_ARENA_MAX, arenas) };
+        Some(arenas.unsigned_abs().into())
+    }
+    #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
+    None
 }
 
 /// Runs `start` with all asynchronous signals blocked, so that the threads which it starts have them blocked too. The caller's mask

@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftmap_net::{PeerTransport, SnapshotBody, SnapshotReport};
-use raftmap_process::runtime::spawn_blocking;
+use raftmap_process::runtime::spawn_pooled;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader, verify};
 use raftmap_storage::table::Table;
@@ -126,7 +126,7 @@ impl<F: Fs> SnapshotSendAttempt<F> {
             // corrupt.
             SnapshotReport::Ended(Err(refused @ raftmap_net::SnapshotSendError::Refused(_))) if is_file => {
                 let attempt = self.clone();
-                spawn_blocking(move || {
+                spawn_pooled(move || {
                     let why = match verify(&attempt.fs, &attempt.dir, &attempt.announcement.snapshot) {
                         Ok(_) => chain(&refused),
                         Err(error) => attempt.report_if_snapshot_damaged(&error),
