@@ -167,9 +167,9 @@ impl From<raftmap::Error> for CliFailure {
                 "the outcome is unknown: the write was sent, and no answer came in time; read the key to see \
                  whether it happened, now or a little later, before writing again",
             ),
-            raftmap::Error::SessionExpired | raftmap::Error::Unfinished(_) => {
-                Self::new(CliExitCode::Unknown, chain(&error))
-            }
+            raftmap::Error::SessionExpired
+            | raftmap::Error::Unfinished(_)
+            | raftmap::Error::PartlyDone { .. } => Self::new(CliExitCode::Unknown, chain(&error)),
             raftmap::Error::Connect(error) => Self::usage(chain(&error)),
             // `Error` guarantees that every other variant means the call had no effect.
             _ => Self::not_done(chain(&error)),

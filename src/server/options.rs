@@ -371,9 +371,8 @@ impl NodeOptions {
     /// as its key, its value and about 12 bytes, and a TTL adds 40 bytes and twice the key.
     ///
     /// `ulimit -v` and `ulimit -d` also count thread stacks, buffers and what the process had mapped at startup, so a member has
-    /// that much less. Under `ulimit -v`, glibc reserves another 64 MiB for each thread. `raftmap serve` prevents that by
-    /// restarting itself with `MALLOC_ARENA_MAX=1`. Start a program that embeds a node with that variable: otherwise the quota is
-    /// much smaller, and the program's own threads may still use up the limit.
+    /// that much less. Under `ulimit -v`, glibc would reserve another 64 MiB for each thread. So raftmap confines those
+    /// reservations to a sixteenth of the limit, for the whole process, unless `MALLOC_ARENA_MAX` is set.
     ///
     /// glibc also keeps the freed buffers of values of nearly 1 MiB, which can exhaust a limit of 512 MiB or less. To prevent that,
     /// start the program with `MALLOC_MMAP_THRESHOLD_=524288` and `MALLOC_TRIM_THRESHOLD_=4194304` in its environment.
