@@ -160,7 +160,7 @@ class Scope(Generic[V]):
         except (NotDone, PartlyDone) as error:
             if not done:
                 raise
-            raise partly_done(done, error)  # noqa: B904 - The exception has its cause.
+            raise partly_done(done, error)
 
     def _batches(
         self, rows: "Rows[V]", named: dict[str, V], ttl: Seconds | None

@@ -139,7 +139,9 @@ async def finish_before_cancelling(call: "_native.Call[T]") -> T:
         # A task that cancels itself at once would lose its result if it returns without another `await`.
         loop.call_soon(_cancel_again, asyncio.current_task(), *cancellation.args)
         if waiting.cancel():
-            raise UnknownOutcome("the pop was cancelled, and its commit got no answer: read the data") from None
+            raise UnknownOutcome(
+                "the pop was cancelled, and its commit got no answer: read the data"
+            ) from None
         return waiting.result()
 
 

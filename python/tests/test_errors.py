@@ -336,7 +336,9 @@ def test_a_bulk_write_at_the_quota_does_nothing_or_says_how_much_it_has_done(tmp
         subprocess.run([sys.executable, "-m", "raftmap", "quota", "200KiB", "--dir", tmp_path], check=True)
         for count in 1, 4000:
             with pytest.raises(raftmap.Full):
-                face(m).update({"order": "paid", "receipt": "r" * 300_000} | dict.fromkeys(map(str, range(count))))
+                face(m).update(
+                    {"order": "paid", "receipt": "r" * 300_000} | dict.fromkeys(map(str, range(count)))
+                )
             assert m == {"order": "open"}
 
         with pytest.raises(raftmap.PartlyDone, match="quota") as raised:

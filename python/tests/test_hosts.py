@@ -111,7 +111,9 @@ def test_an_open_without_the_space_for_its_threads_names_the_limit(tmp_path, is_
     with raftmap.open(tmp_path) if is_guest else nullcontext():
         for stacks in count():
             command = [sys.executable, "-c", program, tmp_path, str(stacks)]
-            run = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE, check=True)
+            run = subprocess.run(
+                command, env=environment, capture_output=True, text=True, timeout=PATIENCE, check=True
+            )
             assert "panicked" not in run.stderr
             if not run.stdout:
                 break

@@ -11,7 +11,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 import pytest
-from conftest import LONG, MIB, PATIENCE, in_threads, started_members, wait_until
+from conftest import LONG, MIB, PATIENCE, in_thread, in_threads, started_members, wait_until
 
 import raftmap
 
