@@ -51,6 +51,8 @@ pub(crate) struct LogReader {
 impl LogReader {
     #[new]
     fn new() -> Self {
+        // The reader's thread is the first that a connection starts.
+        raftmap_process::threads::limit_arenas();
         let _set_by_an_earlier_reader = tracing::subscriber::set_global_default(QueueWriter);
         Self { is_stopped: AtomicBool::new(false) }
     }

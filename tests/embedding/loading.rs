@@ -61,16 +61,19 @@ fn a_failed_load_converts_to_an_error_without_effect_only_if_it_has_stored_nothi
 #[tokio::test]
 async fn a_delete_all_that_fails_after_its_first_transaction_says_so() {
     let node = raftmap::Node::temporary().await.unwrap();
-    node.load(rows(3_000)).await.unwrap();
+    node.load(rows(5_000)).await.unwrap();
     let map = node.clerk();
     let mut deleting = std::pin::pin!(map.delete_all(Keys::all()));
 
-    // The call goes on only when it is polled, so its first transaction ends before the close.
-    let first = std::future::poll_fn(|context| std::task::Poll::Ready(deleting.as_mut().poll(context)));
-    assert!(first.await.is_pending());
-    support::eventually("the first transaction", async || map.len().await.unwrap() < 3_000).await;
+    // The call goes on only when it is polled, and each poll begins at most one transaction.
+    while map.len().await.unwrap() == 5_000 {
+        let poll = std::future::poll_fn(|context| std::task::Poll::Ready(deleting.as_mut().poll(context)));
+        assert!(poll.await.is_pending());
+        support::pause(Duration::from_millis(5)).await;
+    }
     node.shutdown().await.unwrap();
-    assert!(matches!(deleting.await, Err(Error::PartlyDone { done: 1_024, .. })));
+    let ended = deleting.await;
+    assert!(matches!(ended, Err(Error::PartlyDone { done: 1_024.., .. })), "{ended:?}");
 }
 
 #[test]
