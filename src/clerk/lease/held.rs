@@ -172,7 +172,9 @@ impl Held {
     pub(in crate::clerk) async fn end(&self, ending: Ending, reason: Bytes) -> Result<()> {
         let clerk = &self.tenure.clerk;
         clerk.check_usable()?;
-        clerk.check_outside_body()?;
+        if self.property.job.is_some() {
+            clerk.check_outside_body()?;
+        }
         self.stop_keeping();
 
         let runtime = Handle::try_current().unwrap_or_else(|_| clerk.shared.runtime.clone());
