@@ -12,7 +12,7 @@ fn a_blocking_body_can_neither_read_nor_write_through_any_handle_of_its_map() {
     let [host, guest] = [(); 2].map(|()| Map::open_with(dir.path(), OpenOptions::new().shared()).unwrap());
     let other_map = Map::temporary().unwrap();
     host.put("key", "1").unwrap();
-    let lease = guest.lease(HOUR).unwrap();
+    let (lease, mirror) = (guest.lease(HOUR).unwrap(), guest.mirror(Keys::all()).unwrap());
 
     let calls: [&dyn Fn(&Map) -> Result<(), Error>; _] = [
         &|map| map.get("key").map(drop),
@@ -27,6 +27,7 @@ fn a_blocking_body_can_neither_read_nor_write_through_any_handle_of_its_map() {
         &|map| map.apply(Transaction::new().add("key", 1)).map(drop),
         &|map| map.transact(|attempt| attempt.get("key").map(drop)),
         &|map| other_map.transact(|_| map.get("key").map(drop)),
+        &|_| mirror.view().map(drop),
         &|_| lease.lock("lock").map(drop),
     ];
     for (number, call) in calls.into_iter().enumerate() {

@@ -172,9 +172,6 @@ impl Held {
     pub(in crate::clerk) async fn end(&self, ending: Ending, reason: Bytes) -> Result<()> {
         let clerk = &self.tenure.clerk;
         clerk.check_usable()?;
-        if self.property.job.is_some() {
-            clerk.check_outside_body()?;
-        }
         self.stop_keeping();
 
         let runtime = Handle::try_current().unwrap_or_else(|_| clerk.shared.runtime.clone());

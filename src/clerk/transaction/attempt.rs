@@ -600,7 +600,7 @@ impl Clerk {
     ///
     /// `body` must use the map only through its [`Attempt`]. Its other reads and writes fail with
     /// [`Error::InsideTransaction`], through any handle of the same map. It may read a [`Snapshot`](crate::Snapshot) that was
-    /// opened before. The calls of a thread or task that it starts are not checked.
+    /// opened before, and give back a lock or a job. The calls of a thread or task that it starts are not checked.
     ///
     /// After a conflict, the call waits for a *turn* on its keys, during which the leader holds back other writes to
     /// them for up to a second. Turns are granted in order of arrival, so contention only makes the call slower. A call

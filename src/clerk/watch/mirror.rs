@@ -228,8 +228,9 @@ impl Mirror {
     ///
     /// # Errors
     /// Nothing keeps the copy up to date any more: an error has ended the mirror, the map is closed, or this is a forked
-    /// child.
+    /// child. [`Error::InsideTransaction`] in the body of a transaction.
     pub fn view(&self) -> Result<View> {
+        self.clerk.check_outside_body()?;
         self.check_following()?;
         Ok(self.state.with_state(MirrorState::take_baseline))
     }
