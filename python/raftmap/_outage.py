@@ -17,6 +17,8 @@ _ANSWER_SECONDS = 0.25
 
 def is_outage(error: raftmap.Error) -> bool:
     """Returns whether `error` may mean that the map serves nobody."""
+    if isinstance(error, raftmap.PartlyDone) and isinstance(error.__cause__, raftmap.Error):
+        error = error.__cause__
     if isinstance(error, raftmap.NotDone):
         return error.retryable and not isinstance(error, raftmap.Full)
     return isinstance(error, raftmap.UnknownOutcome)
