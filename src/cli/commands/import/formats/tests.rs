@@ -353,8 +353,7 @@ fn a_json_list_of_records_is_told_to_become_an_object() {
 
 #[test]
 fn json_values_are_refused_for_an_export_with_internal_keys() {
-    let key = raftmap::QueueKeys::of(b"mail").value(1);
-    let line = pairs::pair_to_json(&key, b"job", 1, None, std::time::SystemTime::UNIX_EPOCH).to_string();
+    let line = r#"{"key_base64":"//9yYWZ0bWFwwWptYWlsL/9xMg==","value":"job"}"#;
     let options = ImportOptions { json_values: true, partial: true, ..ImportOptions::default() };
     assert!(read("-", line, &options).unwrap_err().ends_with("omit --json-values"));
 }
