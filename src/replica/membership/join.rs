@@ -507,7 +507,7 @@ impl Membership {
             // The response is late, or concerns a new address.
             AdminError::UnderWay { .. } if is_settled || own_role == OwnMemberRole::Voter => return,
             AdminError::UnderWay { waits_for } => {
-                let message = format!("node {id} is not let in yet: waiting for {waits_for}");
+                let message = format!("node {id} is joining: its leader first waits for {waits_for}");
                 return self.join.log_progress(now, JoinLogTopic::Waiting, message);
             }
             // The cluster has replaced this data directory. A static configuration does not identify its cluster,
