@@ -61,7 +61,7 @@ class Miss:
     """One call that has found no result under `key`."""
 
     def __init__(self, scope: Scope[Any], key: str, wait: Wait) -> None:
-        self._handle = scope._reader().hidden()
+        self._handle = scope._handle().hidden()
         self._encoding = scope._encoding
         self._key = key
         self._wait = wait

@@ -134,7 +134,7 @@ async def test_an_async_body_may_not_write_through_the_map_but_other_tasks_may(m
         await m.aio.set("b", 1)
 
     other = asyncio.create_task(write_meanwhile())
-    with pytest.raises(RuntimeError, match="must write through the transaction"):
+    with pytest.raises(RuntimeError, match="must read and write through the transaction"):
         await m.aio.transact(body)
     assert m == {"other": 1}
 
