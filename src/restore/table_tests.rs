@@ -65,7 +65,7 @@ fn middle_table(dir: &Path) -> PathBuf {
 }
 
 /// An offset in a data block whose key no later entry writes, so that no cache holds that block.
-const UNREAD_BLOCK_OFFSET: usize = 200;
+const UNREAD_BLOCK_OFFSET: usize = 400;
 
 /// Changes a data block, which nothing reads before the pairs are.
 fn flip(table: &Path) {

@@ -25,6 +25,11 @@ use crate::replica::disk::{DiskState, budget};
 const OWNER: SessionOwner = SessionOwner([1; 16]);
 const SCRUB_PERIOD: Duration = Duration::from_secs(10_000);
 
+/// Returns a directory with small blocks. A table's fixed overhead is about one block, and these tables are small too.
+fn table_dir(fs: ModelFs) -> TableDir<ModelFs> {
+    TableDir::new(fs, Path::new("/d"), DiskId([1; 16]), BlockCache::new(1 << 20)).with_block_bytes(1_024)
+}
+
 /// A leader of a cluster of several, with tables.
 pub(crate) struct Member {
     pub(crate) tables: Tables,
@@ -58,7 +63,7 @@ impl Member {
         let mut member = Self {
             tables: Tables::new(config, &map),
             map,
-            dir: TableDir::new(fs, Path::new("/d"), DiskId([1; 16]), BlockCache::new(1 << 20)),
+            dir: table_dir(fs),
             view: ReplicaView { is_leader: true, has_other_voter: true, ..ReplicaView::default() },
             disk: OwnDisk::default(),
             now: Duration::from_secs(1),
@@ -350,7 +355,7 @@ fn a_member_is_not_short_while_a_merge_will_make_its_disk_suffice() {
     // Here the merge fits too, but leaves the disk low.
     member.view.disk.files.log_bytes_max = 1 << 20;
     member.put_table(0..10);
-    member.measure(member.budget().needed() - member.map.footprint() / 2);
+    member.measure(member.budget().needed() - member.map.footprint());
     assert!(member.expects_room());
     assert_eq!(member.judge(), DiskState::Short);
 }

@@ -17,6 +17,8 @@
 //!            and their unpacked length (varint) if they are packed
 //! ```
 //!
+//! A data block of the third format has a [label](super::label) before its first entry.
+//!
 //! In a data block, `extra` is padding. In an index block of the lowest level, `extra` is the Bloom filter of all keys
 //! below that block. The key of an index entry is a *separator*: it is above all keys of the previous child, and at
 //! most the first key of the entry's own child.
@@ -330,6 +332,8 @@ pub(super) struct BlockBuilder {
     offsets: Vec<u32>,
     /// The key under which this block will be entered in its parent index block.
     pub(super) separator: Vec<u8>,
+    /// The number of zeros before the first entry, which leave space for a label.
+    pub(super) label_bytes: usize,
 }
 
 impl BlockBuilder {
@@ -350,6 +354,9 @@ impl BlockBuilder {
 
     /// Starts an entry with `key`, and returns the buffer to which the caller must append the payload.
     pub(super) fn begin_entry(&mut self, key: &[u8]) -> &mut Vec<u8> {
+        if self.offsets.is_empty() {
+            self.entries.resize(self.label_bytes, 0);
+        }
         self.offsets.push(self.entries.len() as u32);
         put_key(&mut self.entries, key);
         &mut self.entries

@@ -287,10 +287,12 @@ impl<F: Fs> TableDir<F> {
         let inputs = &tables[..tables.partition_point(|table| table.name().through <= recorded)];
         let Some(changes) = MergedTableView::merged(inputs, tombstones) else { return Ok(None) };
 
-        // The result needs the latest format among its inputs. It takes the lower bound on the map's expiry times from
-        // the newest input, because both end at the same index.
+        // The first format tells that a snapshot's TTLs are in its file, so a merge of such tables keeps it. The result
+        // takes the lower bound on the map's expiry times from the newest input, because both end at the same index.
         let mut writer = self.create(changes.name(), changes.tombstone_horizon())?;
-        writer.set_format(inputs.iter().map(Table::format).max().unwrap_or_default());
+        if inputs.iter().all(|input| input.format() == super::TableFormat::First) {
+            writer.set_format(super::TableFormat::First);
+        }
         writer.set_expiry_floor(inputs.last().and_then(Table::expiry_floor).cloned());
 
         let is_complete = changes.for_each(is_cancelled, |record| Ok(writer.add(record)?))?;

@@ -8,12 +8,15 @@
 //! ```text
 //! table  := "RAFTTBL\x01" (block | value)* footer length(4) version(4) crc(4)      the CRC-32 covers footer, length and version
 //! footer := disk id (16), after, through, horizon (varints), part, part            version 1: pairs, then tombstones
-//!         | the same with six parts, saved bytes (varint), floor, hint*            version 2
+//!         | the same with six parts, saved bytes (varint), floor, hint*            versions 2 and 3
 //! floor  := 0 | 1, key                                                             of the expiry queue
 //! hint   := after, through, key space, log index (varints), first key, last key    of an older table
 //! part   := 0                                                                      without records
 //!         | records, bytes of keys and values, index levels (varints), handle of the root, first key, last key
 //! ```
+//!
+//! Version 3 has all that an open reads twice. The first trailer is followed by a gap of zeros, copies of the roots, and
+//! a last footer and trailer for those copies. The 8 bytes after the magic say where the first trailer ends.
 //!
 //! A *varint* is a LEB128 number, and a key is stored as its length (varint) and its bytes. The other fields mean:
 //!
@@ -60,8 +63,10 @@ const INDEX_LEVELS_MAX: u64 = 64;
 /// The decoded footer of a table.
 #[derive(Clone, Debug)]
 pub(super) struct TableFooter {
-    /// The file's format version. Only the second has the parts for TTLs, compression, the floor and hints.
+    /// The file's format version. The first lacks the parts for TTLs, compression, the floor and hints.
     pub(super) format: TableFormat,
+    /// The position in the file from which the footer was read.
+    pub(super) offset: u64,
     /// The id of the data directory for which the table was written.
     pub(super) disk: DiskId,
     /// The range of log indexes whose changes the table holds.
@@ -98,7 +103,17 @@ impl TableFooter {
     /// Creates the footer of a table without records.
     pub(super) fn new(format: TableFormat, disk: DiskId, name: TableName, horizon: u64) -> Self {
         let parts = Default::default();
-        Self { format, disk, name, horizon, parts, saved_bytes: 0, expiry_floor: None, hints: Vec::new() }
+        Self {
+            format,
+            offset: 0,
+            disk,
+            name,
+            horizon,
+            parts,
+            saved_bytes: 0,
+            expiry_floor: None,
+            hints: Vec::new(),
+        }
     }
 
     /// Returns the number of parts that the format stores. The first format has only pairs and their tombstones.
@@ -120,7 +135,7 @@ impl TableFooter {
                 None => put_varint(out, 0),
             }
         }
-        if self.format == TableFormat::Second {
+        if self.format > TableFormat::First {
             self.put_v2_fields(out);
         }
 
@@ -130,7 +145,7 @@ impl TableFooter {
         out.extend_from_slice(&crc32fast::hash(&out[start..]).to_le_bytes());
     }
 
-    /// Appends the fields that only the second format has.
+    /// Appends the fields that the first format lacks.
     fn put_v2_fields(&self, out: &mut Vec<u8>) {
         put_varint(out, self.saved_bytes);
 
@@ -144,17 +159,34 @@ impl TableFooter {
         }
     }
 
-    /// Reads and checks the magic and the footer of a file of `length` bytes. `path` is used in errors.
-    pub(super) fn read(file: &(impl File + ?Sized), path: &Path, length: u64) -> Result<Self, SnapshotError> {
-        if length >= TABLE_BYTES_MIN {
-            let mut magic = TABLE_MAGIC;
-            media::read_detecting_media_errors(file, &mut magic, 0)
-                .map_err(|failure| SnapshotError::read(path, 0, failure))?;
-            if magic != TABLE_MAGIC {
-                return Err(SnapshotError::damaged(path, 0, "wrong magic"));
-            }
+    /// Checks the magic with which the file begins. `path` is used in errors.
+    pub(super) fn check_magic(file: &dyn File, path: &Path) -> Result<(), SnapshotError> {
+        if read_word(file, path, 0)? != TABLE_MAGIC {
+            return Err(SnapshotError::damaged(path, 0, "wrong magic"));
         }
-        Self::read_end(file, path, length)
+        Ok(())
+    }
+
+    /// Reads the first of the two footers in a file of `length` bytes. Returns it with the offset after its trailer.
+    pub(super) fn read_first(
+        file: &dyn File,
+        path: &Path,
+        length: u64,
+    ) -> Result<(Self, u64), SnapshotError> {
+        let noted_at = TABLE_MAGIC.len() as u64;
+        let end = u64::from_le_bytes(read_word(file, path, noted_at)?);
+        if end <= length
+            && let footer = Self::read_end(file, path, end)?
+            && footer.format == TableFormat::Third
+        {
+            return Ok((footer, end));
+        }
+        Err(SnapshotError::damaged(path, noted_at, "the first footer's place is impossible"))
+    }
+
+    /// Returns the handles of the roots, in the order of the parts.
+    pub(super) fn roots(&self) -> impl Iterator<Item = BlockHandle> {
+        self.parts.iter().flatten().map(|part| part.root)
     }
 
     /// Returns the changes of one byte that may make a damaged footer match its checksum.
@@ -175,7 +207,7 @@ impl TableFooter {
         by_checksum().into_iter().flatten().chain(ByteFix::all_in(trailer_at..trailer_at + 4)).collect()
     }
 
-    /// Like [`read`](Self::read), but without the magic.
+    /// Reads and checks the footer whose trailer ends at the offset `length`.
     pub(super) fn read_end(
         file: &(impl File + ?Sized),
         path: &Path,
@@ -214,6 +246,7 @@ impl TableFooter {
         let format = match version {
             1 => TableFormat::First,
             2 => TableFormat::Second,
+            3 => TableFormat::Third,
             _ => return Err(SnapshotError::Unsupported { path: path.into(), what: "a table format" }),
         };
         match Self::decode(format, &footer, footer_at) {
@@ -227,7 +260,7 @@ impl TableFooter {
         let (disk, mut rest) = bytes.split_first_chunk()?;
         let name = TableName { after: take_varint(&mut rest)?, through: take_varint(&mut rest)? };
         let horizon = take_varint(&mut rest)?;
-        let mut footer = Self::new(format, DiskId(*disk), name, horizon);
+        let mut footer = Self { offset, ..Self::new(format, DiskId(*disk), name, horizon) };
 
         for at in 0..footer.part_count() {
             footer.parts[at] = match take_varint(&mut rest)? {
@@ -235,14 +268,14 @@ impl TableFooter {
                 records => Some(PartFooter::take(records, &mut rest)?),
             };
         }
-        if format == TableFormat::Second {
+        if format > TableFormat::First {
             footer.take_v2_fields(&mut rest)?;
         }
 
         if rest.is_empty() && footer.is_possible(offset) { Some(footer) } else { None }
     }
 
-    /// Decodes the fields that only the second format has. The hints extend to the end of the footer.
+    /// Decodes the fields that the first format lacks. The hints extend to the end of the footer.
     fn take_v2_fields(&mut self, rest: &mut &[u8]) -> Option<()> {
         self.saved_bytes = take_varint(rest)?;
         self.expiry_floor = match rest.split_off_first()? {
@@ -264,8 +297,9 @@ impl TableFooter {
     /// Returns whether the footer's numbers are plausible for a file whose blocks end at `offset`.
     fn is_possible(&self, offset: u64) -> bool {
         // The last root must end where the footer begins, because no checksum would cover bytes between them.
-        let last_root_end = self.parts.iter().flatten().map(|part| part.root.end()).max();
-        if last_root_end.unwrap_or(TABLE_MAGIC.len() as u64) != offset {
+        let end_without_roots =
+            if self.format == TableFormat::Third { offset } else { TABLE_MAGIC.len() as u64 };
+        if self.roots().map(|root| root.end()).max().unwrap_or(end_without_roots) != offset {
             return false;
         }
 
@@ -283,6 +317,14 @@ impl TableFooter {
         let unpacked_bytes = offset.saturating_add(self.saved_bytes);
         self.parts.iter().flatten().all(|part| part.records.max(part.bytes) <= unpacked_bytes)
     }
+}
+
+/// Reads the 8 bytes at `offset`.
+fn read_word(file: &dyn File, path: &Path, offset: u64) -> Result<[u8; 8], SnapshotError> {
+    let mut word = [0; 8];
+    media::read_detecting_media_errors(file, &mut word, offset)
+        .map_err(|failure| SnapshotError::read(path, offset, failure))?;
+    Ok(word)
 }
 
 impl PartFooter {

@@ -30,6 +30,7 @@
 //! | `merge`      | the newest record of each key in several tables                    |
 //! | `block`      | the bytes of a block and of its Bloom filter                       |
 //! | `footer`     | the bytes at the end of a table                                    |
+//! | `label`      | the bytes by which a salvage finds a data block                    |
 //! | `packing`    | the compression of data blocks and values                          |
 //! | `cache`      | [`BlockCache`]: recently read blocks                               |
 //! | `lookups`    | [`CacheLookupCounts`]: the block cache's hits and misses           |
@@ -50,6 +51,7 @@ mod cursor;
 mod directory;
 pub(crate) mod dropped;
 mod footer;
+mod label;
 mod lookups;
 mod merge;
 mod name;

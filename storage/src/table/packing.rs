@@ -25,15 +25,15 @@ pub(super) struct Packer {
 }
 
 impl Packer {
-    /// Appends the packed form of `plain` to `out`, and returns `true`. If packing is skipped or saves too little,
-    /// leaves `out` as it was and returns `false`.
-    pub(super) fn pack(&mut self, plain: &[u8], out: &mut Vec<u8>) -> bool {
+    /// Appends `label_bytes` zeros and the packed form of `plain` to `out`, and returns `true`. If packing is skipped or
+    /// saves too little, leaves `out` as it was and returns `false`.
+    pub(super) fn pack(&mut self, plain: &[u8], label_bytes: usize, out: &mut Vec<u8>) -> bool {
         if self.untried > 0 {
             self.untried -= 1;
             return false;
         }
 
-        self.has_packed_last = append_if_much_shorter(plain, out);
+        self.has_packed_last = append_if_much_shorter(plain, label_bytes, out);
         if self.has_packed_last {
             self.backoff = 0;
         } else {
@@ -51,14 +51,14 @@ impl Packer {
 }
 
 /// Compresses `plain`, and appends the result to `out` if it saves enough. Returns whether it was appended.
-fn append_if_much_shorter(plain: &[u8], out: &mut Vec<u8>) -> bool {
+fn append_if_much_shorter(plain: &[u8], label_bytes: usize, out: &mut Vec<u8>) -> bool {
     let start = out.len();
-    out.resize(start + lz4_flex::block::get_maximum_output_size(plain.len()), 0);
+    out.resize(start + label_bytes + lz4_flex::block::get_maximum_output_size(plain.len()), 0);
 
     let length_max = plain.len() - plain.len().div_ceil(SAVING_DIVISOR_MIN);
-    match lz4_flex::block::compress_into(plain, &mut out[start..]) {
-        Ok(length) if length <= length_max => {
-            out.truncate(start + length);
+    match lz4_flex::block::compress_into(plain, &mut out[start + label_bytes..]) {
+        Ok(length) if label_bytes + length <= length_max => {
+            out.truncate(start + label_bytes + length);
             true
         }
         Ok(_) | Err(_) => {

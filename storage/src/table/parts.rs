@@ -85,6 +85,15 @@ pub enum TableFormat {
     /// Holds only pairs and their tombstones.
     First = 1,
     /// Adds the key spaces for TTLs, compression, and hints that let scans skip removed records.
-    #[default]
     Second = 2,
+    /// Adds a label to each data block, and a second copy of the footer and the roots.
+    #[default]
+    Third = 3,
+}
+
+impl TableFormat {
+    /// Returns the length of the [label](super::label) with which a data block, or any packed bytes, begin.
+    pub(super) const fn label_bytes(self) -> usize {
+        if matches!(self, Self::Third) { super::label::LABEL_BYTES } else { 0 }
+    }
 }

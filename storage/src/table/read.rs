@@ -128,7 +128,7 @@ impl Table {
     /// Opens `file` as a table, reading its footer and its root blocks. `path` is used only in error messages.
     ///
     /// # Errors
-    /// The footer or a root is damaged or cannot be read, or the table has a later format.
+    /// No copy of the footer and the roots is intact, a read fails, or the table has a later format.
     pub fn open(file: impl File, path: &Path, cache: &BlockCache) -> Result<Self, SnapshotError> {
         Self::open_in_dir(file, path, cache, &ScanSkipHints::default(), None)
     }
@@ -148,7 +148,12 @@ impl Table {
         }
 
         let mut shared = OpenTableFile {
-            footer: TableFooter::read(&file, path, length)?,
+            footer: TableFooter::new(
+                TableFormat::First,
+                DiskId([0; 16]),
+                TableName { after: 0, through: 0 },
+                0,
+            ),
             file: Arc::new(file),
             path: path.into(),
             length,
@@ -159,11 +164,19 @@ impl Table {
             disk_use,
         };
 
-        // Keep the root of each part in memory, so that a lookup never has to fetch it.
-        for part in TablePart::ALL {
-            let Some(footer) = &shared.footer.parts[part as usize] else { continue };
-            let root = shared.block_of(shared.read(footer.root)?, footer.root)?;
-            shared.roots[part as usize] = root;
+        let last = TableFooter::read_end(&*shared.file, path, length).map_err(TableError::from);
+        if let Err(error) = last.and_then(|footer| shared.load(footer)) {
+            if !error.is_damage() {
+                return Err(error.into());
+            }
+
+            let first = TableFooter::read_first(&*shared.file, path, length).map_err(TableError::from);
+            match first.and_then(|(footer, _)| shared.load(footer)) {
+                Ok(()) => {
+                    tracing::warn!(%error, "a table was opened by the other copy of its footer; check the disk")
+                }
+                Err(second) => return Err(if second.is_damage() { error } else { second }.into()),
+            }
         }
 
         hints.load(std::mem::take(&mut shared.footer.hints));
@@ -439,6 +452,11 @@ impl Table {
         for part in TablePart::ALL {
             self.verify_part(part, &mut verified)?;
         }
+
+        // An open has checked both ends of an older table.
+        if self.format() == TableFormat::Third {
+            self.check_header_and_footer()?;
+        }
         Ok(())
     }
 
@@ -559,7 +577,7 @@ impl Table {
         self.0.file.evict_from_page_cache(range);
     }
 
-    /// Checks the file's length, its magic and its footer again, as when the table was opened.
+    /// Checks the file's length, its magic, and each copy of its footer and its roots.
     pub(super) fn check_header_and_footer(&self) -> Result<(), TableError> {
         let OpenTableFile { file, path, length, .. } = &*self.0;
         let found = file.len().map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, path, error))?;
@@ -567,8 +585,27 @@ impl Table {
             return Err(self.damaged(found.min(*length), "the file's length has changed"));
         }
 
-        TableFooter::read(&**file, path, found)?;
-        Ok(())
+        TableFooter::check_magic(&**file, path)?;
+        let last = TableFooter::read_end(&**file, path, found)?;
+        if last.format < TableFormat::Third {
+            return Ok(());
+        }
+
+        let (first, first_end) = TableFooter::read_first(&**file, path, found)?;
+        for root in first.roots().chain(last.roots()) {
+            self.0.read(root)?;
+        }
+
+        let gap_end = last.roots().next().map_or(last.offset, |root| root.offset);
+        let gap_bytes =
+            gap_end.checked_sub(first_end).filter(|bytes| *bytes <= block::BLOCK_LENGTH_MAX as u64);
+        let Some(gap_bytes) = gap_bytes else {
+            return Err(self.damaged(first_end, "the last footer is missing"));
+        };
+        let crc = crc32fast::hash(&vec![0; gap_bytes as usize]);
+        self.0
+            .read(BlockHandle { offset: first_end, length: gap_bytes as u32, crc, unpacked_length: 0 })
+            .map(drop)
     }
 
     /// Unwraps a value that was decoded from `block`, or reports the block as malformed if decoding has failed.
@@ -589,6 +626,21 @@ impl Table {
 }
 
 impl OpenTableFile {
+    /// Adopts `footer`, and reads the root of each part into memory, so that a lookup never has to fetch it.
+    fn load(&mut self, footer: TableFooter) -> Result<(), TableError> {
+        // Labels and a second footer show that a file is a table, even if its first sector is lost.
+        if footer.format < TableFormat::Third {
+            TableFooter::check_magic(&*self.file, &self.path)?;
+        }
+
+        self.footer = footer;
+        for part in TablePart::ALL {
+            let Some(PartFooter { root, .. }) = self.footer.parts[part as usize] else { continue };
+            self.roots[part as usize] = self.block_of(self.read(root)?, root)?;
+        }
+        Ok(())
+    }
+
     /// Reads content that is missing from the block cache, as far as `access` allows.
     fn read_missed(
         &self,
@@ -663,7 +715,8 @@ impl OpenTableFile {
 
         sometimes!("a packed block was read");
         let mut plain = BlockBuffer::new(handle.content_length());
-        if packing::unpack(stored, plain.as_mut()) {
+        let packed = stored.get(self.footer.format.label_bytes()..).unwrap_or_default();
+        if packing::unpack(packed, plain.as_mut()) {
             Ok(Some(plain.into()))
         } else {
             Err(MALFORMED_BLOCK_TEXT)

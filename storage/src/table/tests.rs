@@ -6,6 +6,7 @@ mod files;
 mod reading;
 mod salvage;
 mod second_format;
+mod third_format;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -110,7 +111,7 @@ fn lookups_and_cursors_in_both_directions_agree_with_a_plain_map() {
             &dir,
             name,
             &records,
-            [TableFormat::First, TableFormat::Second][seed as usize % 2],
+            [TableFormat::First, TableFormat::Second, TableFormat::Third][seed as usize / 3 % 3],
         );
         table.verify().unwrap();
         assert_eq!(read_all(&table), records, "seed {seed}");
@@ -235,7 +236,7 @@ fn a_table_matches_the_golden_bytes_and_a_later_format_is_unsupported() {
     assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), golden.concat());
 
     let (footer, crc) = (bytes.len() - golden[6..].concat().len() / 2, bytes.len() - 4);
-    bytes[crc - 4] = 3;
+    bytes[crc - 4] = 4;
     let checksum = crc32fast::hash(&bytes[footer..crc]);
     bytes[crc..].copy_from_slice(&checksum.to_le_bytes());
     dir.fs.put(path, bytes);

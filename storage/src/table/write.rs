@@ -19,7 +19,7 @@
 //! shortest prefix of `avocado` above `apricot`. Publishing writes the second block, the index block as the root, and
 //! the footer.
 //!
-//! In [`TableFormat::Second`], data blocks and out-of-line values are *packed* (compressed) if that saves enough. Data
+//! From [`TableFormat::Second`] on, data blocks and out-of-line values are *packed* (compressed) if that saves enough. Data
 //! blocks that are not packed are sized and padded to end at page boundaries where possible.
 
 use std::path::PathBuf;
@@ -30,6 +30,7 @@ use super::block::{self, BlockBuilder, BlockHandle, INLINE_VALUE_TAG, OUT_OF_LIN
 use super::capacity::DiskShare;
 use super::directory::TableDir;
 use super::footer::{PartFooter, TABLE_MAGIC, TableFooter};
+use super::label::BlockLabel;
 use super::name::TableName;
 use super::packing::Packer;
 use super::read::Table;
@@ -76,8 +77,6 @@ const LOWEST_INDEX_LEVEL: usize = 1;
 pub struct TableWriter<F: Fs> {
     dir: TableDir<F>,
     output: TableTempFile<F>,
-    /// The range of log indexes whose changes the table holds.
-    name: TableName,
     /// The log index up to which tombstones may be missing. See [`Table::tombstone_horizon`].
     horizon: u64,
     /// The state of each part, indexed by [`TablePart`].
@@ -93,6 +92,8 @@ struct TableTempFile<F: Fs> {
     temp: F::Temp,
     /// The path that the file gets when it is published.
     path: PathBuf,
+    /// The range of log indexes whose changes the table holds.
+    name: TableName,
     format: TableFormat,
     /// The target size of a block.
     block_bytes: usize,
@@ -113,6 +114,8 @@ struct TableTempFile<F: Fs> {
 /// Builds the tree of blocks for one part of a table.
 #[derive(Default)]
 struct TablePartBuilder {
+    /// The label of the latest data block, or of an empty one at offset 0. `None` until the first record.
+    last_label: Option<BlockLabel>,
     /// The unfinished block of each level: the data block first, then the index blocks. Empty until the first record.
     levels: Vec<BlockBuilder>,
     /// The hashes for the next Bloom filter: of the keys below the unfinished index block of level 1, and of the keys
@@ -142,30 +145,24 @@ impl<F: Fs> TableWriter<F> {
         let output = TableTempFile {
             temp,
             path,
+            name,
             format: TableFormat::default(),
             block_bytes,
             plain: Vec::new(),
             saved_bytes: 0,
-            buffer: TABLE_MAGIC.into(),
+            buffer: table_start(TableFormat::default()),
             written: 0,
             synced: 0,
             disk_use,
         };
 
-        Ok(Self {
-            dir,
-            output,
-            name,
-            horizon,
-            parts: Default::default(),
-            expiry_floor: None,
-            has_failed: false,
-        })
+        Ok(Self { dir, output, horizon, parts: Default::default(), expiry_floor: None, has_failed: false })
     }
 
-    /// Sets the file format, which is [`TableFormat::Second`] by default. Call this before adding the first record.
+    /// Sets the file format, which is [`TableFormat::Third`] by default. Call this before adding the first record.
     pub fn set_format(&mut self, format: TableFormat) {
         self.output.format = format;
+        self.output.buffer = table_start(format);
     }
 
     /// Sets the table's [`Table::expiry_floor`]. The first format does not store it.
@@ -229,7 +226,7 @@ impl<F: Fs> TableWriter<F> {
     fn write_footer(&mut self) -> Result<(), SnapshotError> {
         self.check_usable()?;
 
-        let mut footer = TableFooter::new(self.output.format, self.dir.disk, self.name, self.horizon);
+        let mut footer = TableFooter::new(self.output.format, self.dir.disk, self.output.name, self.horizon);
         footer.parts = self.parts.each_mut().map(|part| part.finish(&mut self.output));
         footer.saved_bytes = self.output.saved_bytes;
         footer.expiry_floor = self.expiry_floor.take();
@@ -237,9 +234,12 @@ impl<F: Fs> TableWriter<F> {
         // Store hints about removed ranges of older tables, so that they survive a restart.
         let unpacked_bytes = self.output.offset() + footer.saved_bytes;
         let hint_bytes = STORED_HINT_BYTES_MAX.min(unpacked_bytes / TABLE_TO_HINT_SIZE_RATIO);
-        footer.hints = self.dir.hints.to_store_in(self.name, hint_bytes as usize);
+        footer.hints = self.dir.hints.to_store_in(footer.name, hint_bytes as usize);
 
         footer.put(&mut self.output.buffer);
+        if footer.format == TableFormat::Third {
+            self.output.repeat_roots_and_footer(footer)?;
+        }
         self.output.flush()
     }
 
@@ -249,6 +249,12 @@ impl<F: Fs> TableWriter<F> {
     }
 }
 
+/// Returns the first bytes of a table: the magic, and in the third format space for the end of the first footer.
+fn table_start(format: TableFormat) -> Vec<u8> {
+    let first_footer_end = if format == TableFormat::Third { &[0; size_of::<u64>()][..] } else { &[] };
+    [&TABLE_MAGIC, first_footer_end].concat()
+}
+
 impl TablePartBuilder {
     /// Appends a record to the data block, after ending that block if the record does not fit.
     fn add<F: Fs>(
@@ -256,11 +262,13 @@ impl TablePartBuilder {
         record: TableRecord<'_>,
         output: &mut TableTempFile<F>,
     ) -> Result<(), SnapshotError> {
-        let TableRecord { key, value, version, .. } = record;
+        let TableRecord { part, key, value, version } = record;
 
         // Even the smallest part has a data block and an index block.
         if self.levels.is_empty() {
             self.levels.resize_with(LOWEST_INDEX_LEVEL + 1, BlockBuilder::default);
+            self.levels[DATA_LEVEL].label_bytes = output.format.label_bytes();
+            self.last_label = Some(BlockLabel { part, previous_end: 0, handle: BlockHandle::default() });
             self.footer.first_key = Bytes::copy_from_slice(key);
         }
 
@@ -364,13 +372,20 @@ impl TablePartBuilder {
             return output.append(|out| self.levels[level].finish(extra, &hashes, out));
         }
 
-        // A data block of the second format is assembled separately, so that it can be packed.
+        // A data block of a later format is assembled separately, so that it can be packed.
         let mut plain = std::mem::take(&mut output.plain);
         plain.clear();
         self.levels[DATA_LEVEL].finish(extra, &hashes, &mut plain);
         let packed = output.append_packed(&plain, &mut self.block_packer);
-        let handle = packed.unwrap_or_else(|| output.append(|out| out.extend_from_slice(&plain)));
+        let mut handle = packed.unwrap_or_else(|| output.append(|out| out.extend_from_slice(&plain)));
         output.plain = plain;
+
+        if let Some(label) = self.last_label.as_mut().filter(|_| output.format == TableFormat::Third) {
+            *label = BlockLabel { previous_end: label.handle.end() as u32, handle, ..*label };
+            let stored = &mut output.buffer[(handle.offset - output.written) as usize..];
+            label.put_into(stored, output.name);
+            handle.crc = crc32fast::hash(stored);
+        }
         handle
     }
 
@@ -430,7 +445,8 @@ impl<F: Fs> TableTempFile<F> {
         }
 
         let mut is_packed = false;
-        let handle = self.append(|out| is_packed = packer.pack(plain, out));
+        let label_bytes = self.format.label_bytes();
+        let handle = self.append(|out| is_packed = packer.pack(plain, label_bytes, out));
         if !is_packed {
             return None;
         }
@@ -457,6 +473,27 @@ impl<F: Fs> TableTempFile<F> {
         };
         self.flush_and_write(value)?;
         Ok(handle)
+    }
+
+    /// Notes at the file's start where `footer` ends, and appends a gap and copies of the roots and of `footer`. The
+    /// buffer must still hold the roots, and end with `footer`.
+    fn repeat_roots_and_footer(&mut self, mut footer: TableFooter) -> Result<(), SnapshotError> {
+        let end = self.offset().to_le_bytes();
+        if self.written == 0 {
+            self.buffer[TABLE_MAGIC.len()..][..end.len()].copy_from_slice(&end);
+        } else {
+            write_all_at(&self.temp, &end, TABLE_MAGIC.len() as u64)
+                .map_err(|error| SnapshotError::io("write", &self.path, error))?;
+        }
+
+        // The gap keeps one lost page of the disk from taking both copies.
+        self.buffer.resize(self.buffer.len() + self.block_bytes, 0);
+        for PartFooter { root, .. } in footer.parts.iter_mut().flatten() {
+            let start = (root.offset - self.written) as usize;
+            *root = self.append(|out| out.extend_from_within(start..start + root.length as usize));
+        }
+        footer.put(&mut self.buffer);
+        Ok(())
     }
 
     /// Writes the buffer to the file.

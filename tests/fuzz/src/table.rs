@@ -8,8 +8,8 @@ use std::path::Path;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
 use raftmap_storage::table::{
-    BlockCache, Direction, DiskWaitPolicy, KeySpace, MergedTableView, Table, TableCursor, TableDir,
-    TableError, TableFormat, TableName, TablePart, TableRecord, TombstonePolicy,
+    BlockCache, Direction, DiskWaitPolicy, KeySpace, MergedTableView, SalvagedTableItem, Table, TableCursor,
+    TableDir, TableError, TableFormat, TableName, TablePart, TableRecord, TombstonePolicy,
 };
 use raftmap_storage::types::DiskId;
 
@@ -41,6 +41,7 @@ pub(crate) fn table(data: &[u8]) {
     if kind == 1 {
         assert!(repaired(written.clone()) == written, "the repair changes an intact table");
         let is_intact = file == written;
+        salvage(file.clone(), &parts);
         assert_eq!(read(file, Some(&parts)), is_intact, "the verdict of verify");
     } else {
         read(repaired(file), None);
@@ -52,10 +53,12 @@ fn write(input: &mut Input<'_>) -> (Vec<u8>, [Records; 2]) {
     let (fs, dir) = (ModelFs::new(1), Path::new("/data"));
     fs.create_dir_all(dir).expect("a disk without faults");
     let tables = TableDir::new(fs.clone(), dir, DiskId([1; 16]), BlockCache::new(0));
-    let layout = input.below(8);
+    let layout = input.below(16);
     let mut writer =
         tables.with_block_bytes(16 << (layout % 4)).create(NAME, 0).expect("a disk without faults");
-    writer.set_format(if layout < 4 { TableFormat::First } else { TableFormat::Second });
+    writer.set_format(
+        [TableFormat::First, TableFormat::Second, TableFormat::Third][(layout as usize / 4).min(2)],
+    );
     let mut parts = [Records::new(), Records::new()];
     for _ in 0..input.below(40) {
         let shape = input.byte();
@@ -133,7 +136,7 @@ impl Repair {
     fn footer(&mut self) -> Option<()> {
         let trailer = self.file.len().checked_sub(TRAILER)?;
         let start = trailer.checked_sub(self.word(trailer)?)?;
-        self.parts(start + 16, if self.word(trailer + 4)? == 2 { 6 } else { 2 });
+        self.parts(start + 16, if self.word(trailer + 4)? >= 2 { 6 } else { 2 });
         self.put_crc(trailer + 8, start..trailer + 8)
     }
 
@@ -211,6 +214,28 @@ fn read(file: Vec<u8>, parts: Option<&[Records; 2]>) -> bool {
         unless_damaged(merged.for_each(|| false, |_| Ok(())));
         is_sound
     })
+}
+
+/// Checks that a salvage of `file` gives only records of `parts`, and names all others as lost.
+fn salvage(file: Vec<u8>, parts: &[Records; 2]) {
+    let (fs, dir) = (ModelFs::new(1), Path::new("/data"));
+    fs.create_dir_all(dir).expect("a disk without faults");
+    fs.put(&dir.join(NAME.to_string()), file);
+    let tables = TableDir::new(fs, dir, DiskId([1; 16]), BlockCache::new(0)).salvage_tables(u64::MAX);
+    let table = tables.expect("a disk without faults").pop().expect("the table is its directory's own");
+
+    for (part, records) in [TablePart::Pairs, TablePart::Tombstones].into_iter().zip(parts) {
+        let mut missing = records.clone();
+        for item in table.cursor(part) {
+            match item.expect("a disk without faults") {
+                SalvagedTableItem::Record { key, value, version } => {
+                    assert_eq!(missing.remove(&key[..]), Some((version, value.into())), "{key:?}");
+                }
+                SalvagedTableItem::Lost(range) => missing.retain(|key, _| !range.may_contain(key)),
+            }
+        }
+        assert!(missing.is_empty(), "lost without a word: {missing:?}");
+    }
 }
 
 fn get(table: &Table, part: TablePart, key: &[u8]) -> Result<Option<(u64, Vec<u8>)>, TableError> {

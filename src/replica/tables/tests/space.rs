@@ -83,7 +83,7 @@ impl Member {
         let mut member = Self {
             tables: Tables::new(self.tables.config, &self.map),
             map: self.map.clone(),
-            dir: TableDir::new(fs, Path::new("/d"), DiskId([1; 16]), BlockCache::new(1 << 20)),
+            dir: table_dir(fs),
             disk: OwnDisk::default(),
             ..*self
         };

@@ -42,12 +42,15 @@ impl TableCluster {
             dir.unlink_replaced_snapshots(self.replica(at).raft().snapshot_index().0).unwrap();
             disk.set_quota(Some(disk.used() + free));
         }
-        // A refused snapshot makes a member measure its disk.
-        for at in 0..self.disks.len() {
+        // A refused snapshot makes a member measure its disk. The leader comes last, so that it knows the others to be
+        // full too, and does not wait for a repair by them.
+        for at in
+            (1..=self.disks.len()).map(|step| (self.leader + step) % self.disks.len()).collect::<Vec<_>>()
+        {
             let refused = RefusedSnapshot { index: Index(0), is_whole: false, length: 0, needed: 0, free };
             self.cluster.step(at, ReplicaInput::SnapshotRefused(refused));
+            self.run_ticks_with_reports(1);
         }
-        self.run_ticks_with_reports(1);
         self.transact(Transaction::new().delete("doc/last")).unwrap();
         self
     }

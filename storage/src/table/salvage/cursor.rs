@@ -7,10 +7,10 @@ use std::vec;
 
 use bytes::Bytes;
 
-use super::{are_intact, next_possible_key, none_if_damaged, search};
+use super::{are_intact, next_possible_key, none_if_damaged, search, walk};
 use crate::mend::ByteFix;
 use crate::table::block::{BlockHandle, BlockValue, TableBlock, bloom_hash};
-use crate::table::{Table, TableError, TableName, TablePart};
+use crate::table::{Table, TableError, TableFormat, TableName, TablePart};
 
 /// What a [`TableSalvageCursor`] finds next.
 #[derive(Clone, Debug)]
@@ -62,6 +62,9 @@ impl LostRecords {
 #[derive(Debug)]
 pub struct TableSalvageCursor {
     table: Table,
+    part: TablePart,
+    /// The offset at which the last data block ends that the cursor has visited, intact or not.
+    visited_end: u64,
     /// The unvisited blocks of each level, from the root down.
     path: Vec<Level>,
     /// The unvisited records of the current data block.
@@ -97,7 +100,7 @@ impl TableSalvageCursor {
     /// Begins at the root that the table's footer has for `part`.
     pub(super) fn from_root(table: Table, part: TablePart) -> Self {
         let footer = table.part_footer(part).cloned();
-        let mut cursor = Self::from_indexes(table, Vec::new());
+        let mut cursor = Self::from_found(table, part, Vec::new());
         if let Some(footer) = footer {
             let children = vec![Some(footer.root)].into_iter();
             cursor.path = vec![Level { children, height: footer.levels, filter: None }];
@@ -107,10 +110,12 @@ impl TableSalvageCursor {
         cursor
     }
 
-    /// Begins at these index blocks of the lowest level.
-    pub(super) fn from_indexes(table: Table, indexes: Vec<Option<BlockHandle>>) -> Self {
-        let path = vec![Level { children: indexes.into_iter(), height: 1, filter: None }];
-        Self { table, path, records: Vec::new().into_iter(), from: Bytes::new(), below: None, lost: None }
+    /// Begins at the blocks that were found without a footer: data blocks, or the lowest index blocks of an older table.
+    pub(super) fn from_found(table: Table, part: TablePart, found: Vec<Option<BlockHandle>>) -> Self {
+        let height = usize::from(table.format() < TableFormat::Third);
+        let path = vec![Level { children: found.into_iter(), height, filter: None }];
+        let records = Vec::new().into_iter();
+        Self { table, part, visited_end: 0, path, records, from: Bytes::new(), below: None, lost: None }
     }
 
     /// Returns the next intact record or lost range, or `None` at the end of the part.
@@ -157,6 +162,7 @@ impl TableSalvageCursor {
                 Some(None) => self.note_lost_block(),
                 Some(Some(handle)) if height > 0 => self.path.push(self.read_index(handle, height - 1)?),
                 Some(Some(handle)) => {
+                    self.visited_end = handle.end();
                     let records = self.read_block(handle)?.and_then(|block| self.decode_records(&block));
                     let Some(last) = records.as_ref().and_then(|records| records.last()) else {
                         self.note_lost_block();
@@ -220,6 +226,12 @@ impl TableSalvageCursor {
             return Ok(level(children_of(&index), (height == 0).then_some(index)));
         }
 
+        // The data blocks below an index block lie between those of the part's earlier ones and the block itself.
+        if self.table.format() == TableFormat::Third {
+            let blocks = walk::blocks_in(&self.table, self.part, self.visited_end..handle.offset)?;
+            return Ok(Level { height: 0, ..level(blocks, None) });
+        }
+
         let stored = self.table.read_with_zeros_for_lost_sectors(handle.offset..handle.end())?;
         for fix in ByteFix::in_covered(handle.offset..handle.end(), crc32fast::hash(&stored) ^ handle.crc) {
             let mut mended = stored.clone();
@@ -245,7 +257,7 @@ impl Iterator for TableSalvageCursor {
     fn next(&mut self) -> Option<Self::Item> {
         let item = self.advance();
         if item.is_err() {
-            *self = Self::from_indexes(self.table.clone(), Vec::new());
+            *self = Self::from_found(self.table.clone(), self.part, Vec::new());
         }
         item.transpose()
     }

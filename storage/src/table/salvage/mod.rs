@@ -6,13 +6,22 @@
 //! | damage | remedy | cost |
 //! |---|---|---|
 //! | the magic | it is not read | none |
+//! | one footer | the other one is read | none |
+//! | an index block | the data blocks are [found by their labels](walk) | none |
+//! | both footers | the same | any part may have had more records after its last intact block |
+//! | a data block, or a long value | none | its records |
+//!
+//! A table of format 1 or 2 has one footer, and no labels:
+//!
+//! | damage | remedy | cost |
+//! |---|---|---|
 //! | one byte of the footer or of an index block | it is [mended](crate::mend), and the blocks below confirm the fix | none |
 //! | more of an index block | its intact handles are [searched](search::find_children) | the blocks whose handles are gone |
 //! | more of the footer | the file is [searched](search::find_indexes_of_pairs) for the index blocks of its pairs | the deletes and the TTLs |
-//! | a data block, or a long value | none | its records |
 
 mod cursor;
 mod search;
+mod walk;
 
 use std::sync::Arc;
 
@@ -32,8 +41,8 @@ use crate::snapshot::{READ_OPERATION_TEXT, SnapshotError};
 pub struct SalvagedTable {
     /// The table without its roots. If the footer is lost, it has no parts.
     table: Table,
-    /// If the footer is lost, the lowest index blocks of the pairs. `None` stands for any that were not found.
-    found_indexes: Option<Vec<Option<BlockHandle>>>,
+    /// The blocks at which the cursor of each part begins, if the footer is lost. `None` stands for any that were not found.
+    found: Option<[Vec<Option<BlockHandle>>; TablePart::ALL.len()]>,
 }
 
 /// Returns the lowest key that sorts after `key`, which is `key` followed by a zero byte.
@@ -62,22 +71,38 @@ impl<F: Fs> TableDir<F> {
         let open = |footer| Table::without_roots(file.clone(), &path, length, footer, &self.cache);
         let is_own = |table: &Table| table.name() == name && table.disk() == self.disk;
 
-        if let Some(table) = read_footer(&*file)?.map(open) {
-            return Ok(is_own(&table).then_some(SalvagedTable { table, found_indexes: None }));
+        let read_first = || TableFooter::read_first(&*file, &path, length).map_err(TableError::from);
+        let footer = match read_footer(&*file)? {
+            None => none_if_damaged(read_first())?.map(|(first, _)| first),
+            last => last,
+        };
+        if let Some(table) = footer.map(open) {
+            return Ok(is_own(&table).then_some(SalvagedTable { table, found: None }));
         }
 
         for fix in TableFooter::possible_fixes(&*file, length) {
             if let Some(table) = read_footer(&MendedFile { file: file.clone(), length, fix })?.map(open)
                 && is_own(&table)
-                && are_intact(&table, TablePart::ALL.iter().filter_map(|part| root_of(&table, *part)))?
+                && are_intact(
+                    &table,
+                    TablePart::ALL.iter().filter_map(|part| Some(table.part_footer(*part)?.root)),
+                )?
             {
-                return Ok(Some(SalvagedTable { table, found_indexes: None }));
+                return Ok(Some(SalvagedTable { table, found: None }));
             }
         }
 
-        let table = open(TableFooter::new(TableFormat::Second, self.disk, name, 0));
-        let found_indexes = Some(search::find_indexes_of_pairs(&table)?);
-        Ok(Some(SalvagedTable { table, found_indexes }))
+        let mut found = TablePart::ALL.map(|_| vec![None]);
+        let mut table = open(TableFooter::new(TableFormat::Third, self.disk, name, 0));
+        if walk::has_labels(&table)? {
+            for part in TablePart::ALL {
+                found[part as usize] = walk::blocks_in(&table, part, 0..length)?;
+            }
+        } else {
+            table = open(TableFooter::new(TableFormat::Second, self.disk, name, 0));
+            found[TablePart::Pairs as usize] = search::find_indexes_of_pairs(&table)?;
+        }
+        Ok(Some(SalvagedTable { table, found: Some(found) }))
     }
 }
 
@@ -87,7 +112,7 @@ impl SalvagedTable {
         self.table.name()
     }
 
-    /// Returns the format of the table's file, or the latest format if the footer is lost.
+    /// Returns the format of the table's file, or the second for a table without a footer and without labels.
     pub fn format(&self) -> TableFormat {
         self.table.format()
     }
@@ -95,16 +120,11 @@ impl SalvagedTable {
     /// Returns the intact records and the lost ranges of `part`, in key order.
     pub fn cursor(&self, part: TablePart) -> TableSalvageCursor {
         let table = self.table.clone();
-        match &self.found_indexes {
+        match &self.found {
             None => TableSalvageCursor::from_root(table, part),
-            Some(found) if part == TablePart::Pairs => TableSalvageCursor::from_indexes(table, found.clone()),
-            Some(_) => TableSalvageCursor::from_indexes(table, vec![None]),
+            Some(found) => TableSalvageCursor::from_found(table, part, found[part as usize].clone()),
         }
     }
-}
-
-fn root_of(table: &Table, part: TablePart) -> Option<BlockHandle> {
-    Some(table.part_footer(part)?.root)
 }
 
 /// Returns whether all these blocks match their checksums.

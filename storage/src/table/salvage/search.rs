@@ -1,4 +1,4 @@
-//! Finds blocks of a table whose index or footer is damaged in more than one byte.
+//! Finds blocks of a table of format 1 or 2 whose index or footer is damaged in more than one byte. Later tables have labels.
 //!
 //! A handle has the checksum of the bytes that it points to, so it proves itself wherever it is found. What cannot be
 //! proven is that nothing lies between two found blocks, unless one begins where the other ends. The results have a

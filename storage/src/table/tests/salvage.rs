@@ -8,7 +8,7 @@ use crate::table::footer::TABLE_MAGIC;
 const NAME: TableName = range(0, 1);
 
 /// Returns the intact records and the lost ranges of the pairs and tombstones in the only table of `dir`.
-fn salvage(dir: &TableDir<ModelFs>) -> (Records, Vec<LostRecords>) {
+pub(super) fn salvage(dir: &TableDir<ModelFs>) -> (Records, Vec<LostRecords>) {
     let [table] = &dir.salvage_tables(1).unwrap()[..] else { panic!("there is no table") };
     let mut records = Records::new();
     let mut lost = Vec::new();
@@ -27,7 +27,7 @@ fn salvage(dir: &TableDir<ModelFs>) -> (Records, Vec<LostRecords>) {
 
 /// Checks that the salvage has only right records, and names all others. Returns the number of those.
 #[track_caller]
-fn count_lost(dir: &TableDir<ModelFs>, written: &Records) -> usize {
+pub(super) fn count_lost(dir: &TableDir<ModelFs>, written: &Records) -> usize {
     let (records, lost) = salvage(dir);
     assert!(records.iter().all(|(key, record)| written.get(key) == Some(record)));
     let mut missing = written.keys().filter(|key| !records.contains_key(*key));
@@ -36,7 +36,7 @@ fn count_lost(dir: &TableDir<ModelFs>, written: &Records) -> usize {
 }
 
 /// Pairs of which some are packed and some lie out of line, and tombstones. At most 16 fit into a block of 200 bytes.
-fn mixed_records() -> Records {
+pub(super) fn mixed_records() -> Records {
     let value = |key: u8| (!key.is_multiple_of(7)).then(|| vec![key; [20, 30, 150][usize::from(key) % 3]]);
     (0..=u8::MAX).map(|key| (vec![key; 4], (value(key), 1))).collect()
 }

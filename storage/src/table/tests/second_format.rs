@@ -74,7 +74,7 @@ fn text_shrinks_noise_does_not_grow_and_both_know_their_unpacked_size() {
 }
 
 #[test]
-fn a_merge_has_the_newest_format_of_its_inputs_and_the_floor_of_the_last() {
+fn a_merge_has_the_latest_format_unless_all_inputs_have_the_first_and_the_floor_of_the_last() {
     let dir = directory(64);
     let first = write(&dir, range(0, 1), &even_pairs());
     let mut writer = dir.create(range(1, 2), 0).unwrap();
@@ -84,7 +84,7 @@ fn a_merge_has_the_newest_format_of_its_inputs_and_the_floor_of_the_last() {
     let merge = |tables: &[Table]| dir.merge(tables, 2, TombstonePolicy::DropAll, || false).unwrap().unwrap();
     assert_eq!(merge(&tables[..1]).format(), TableFormat::First);
     let merged = merge(&tables);
-    assert_eq!((merged.format(), merged.expiry_floor()), (TableFormat::Second, Some(&"floor".into())));
+    assert_eq!((merged.format(), merged.expiry_floor()), (TableFormat::Third, Some(&"floor".into())));
 }
 
 #[test]

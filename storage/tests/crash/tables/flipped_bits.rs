@@ -194,6 +194,18 @@ fn every_flipped_bit_in_a_packed_table_is_detected() {
 }
 
 #[test]
+fn no_flipped_bit_keeps_a_table_with_two_footers_from_opening_and_each_is_detected() {
+    let sample = SampleTable::in_format(192, TableFormat::Third);
+    assert_eq!(sample.read(&sample.dir.open(NAME).unwrap(), "intact"), [true; 6]);
+    for byte in (0..sample.bytes().len()).filter(|byte| exhaustive() || byte % 3 == 0) {
+        assert!(sample.fs.flip(&sample.path, byte, byte as u8 % 8));
+        let [.., verifies, scrubs] = sample.read(&sample.dir.open(NAME).unwrap(), &format!("byte {byte}"));
+        assert!(!verifies && !scrubs, "byte {byte}: not reported");
+        assert!(sample.fs.flip(&sample.path, byte, byte as u8 % 8));
+    }
+}
+
+#[test]
 fn a_table_that_is_cut_short_or_extended_is_refused() {
     let sample = SampleTable::new(64);
     let whole = sample.bytes();
