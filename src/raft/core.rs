@@ -240,6 +240,18 @@ impl RaftCore {
         voters.map(|incarnation| incarnation.id).filter(|voter| *voter != self.config.id).collect()
     }
 
+    /// Returns whether this node is the only voter, incoming or outgoing, in the newest configuration.
+    pub(super) fn is_sole_voter(&self) -> bool {
+        let voters = self.configuration().voters().chain(self.configuration().outgoing());
+        voters.map(|voter| voter.id).all(|voter| voter == self.config.id)
+    }
+
+    /// Returns the commit index as far as others may learn of it. A sole voter may still
+    /// [take back](super::Raft::retract_unapplied) what it has not applied.
+    pub(super) fn final_commit_index(&self) -> Index {
+        if self.is_sole_voter() { self.applied } else { self.committed }
+    }
+
     /// Returns a new id for a linearizable read.
     pub(super) fn allocate_read_id(&mut self) -> ReadId {
         self.last_read.0 += 1;

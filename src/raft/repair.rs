@@ -106,13 +106,14 @@ impl Raft {
     /// Replaces the unapplied entries by one no-op, because the driver cannot apply them, and returns the no-op's index.
     /// The driver must drop the entries that it holds. No [`Ready`](super::Ready) reports the truncation.
     ///
-    /// Only the leader of a cluster without other members may take back committed entries, and only its own commands.
-    /// Otherwise another member or an earlier run may have applied them, so this returns `None`, and changes nothing.
+    /// Only the sole voter of a cluster may take back committed entries, and only its own commands.
+    /// Otherwise another member or an earlier run may have applied them, so this returns `None`, and changes nothing. Its
+    /// learners get no entry before it has applied that entry.
     pub fn retract_unapplied(&mut self) -> Option<Index> {
         let RaftRole::Leader(leader) = &mut self.role else { return None };
         let core = &mut self.core;
         let applied = core.log.position_at(core.applied)?;
-        let is_alone = core.other_members().is_empty() && core.configurations.newest().0 <= applied.index;
+        let is_alone = core.is_sole_voter() && core.configurations.newest().0 <= applied.index;
         if !is_alone || applied.term != core.term() {
             return None;
         }

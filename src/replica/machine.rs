@@ -438,6 +438,15 @@ impl Replica {
         members.map(|(id, _)| *id).eq([self.membership.node_id()])
     }
 
+    /// Returns whether no other member votes, so that none can repair this node's tables.
+    fn is_sole_voter(&self) -> bool {
+        let configuration = self.raft.configuration();
+        configuration
+            .voters()
+            .chain(configuration.outgoing())
+            .all(|voter| voter.id == self.membership.node_id())
+    }
+
     /// Returns whether the disk has no free space for more log, or for the snapshot that would shorten the log.
     fn is_disk_full(&self) -> bool {
         self.raft.is_disk_full() || self.snapshot.lacked_space()

@@ -88,7 +88,7 @@ impl Raft {
             let is_own = member == core.incarnation();
             let index =
                 if is_own { core.disk.durable_index() } else { core.greetings.others.held_by(member) };
-            if let Some(held) = core.log.position_at(index.min(core.committed)) {
+            if let Some(held) = core.log.position_at(index.min(core.final_commit_index())) {
                 core.witness(member, Witnessed { held, ..Witnessed::default() });
             }
         }

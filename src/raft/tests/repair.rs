@@ -5,9 +5,10 @@ use std::sync::Arc;
 use raftmap_storage::types::{Index, NodeId, Position, SnapshotId};
 
 use super::harness::cluster::{Cluster, config};
-use super::harness::steady::{LEADER, incarnation, led_cluster, node, run_ticks, settle};
+use super::harness::steady::{LEADER, incarnation, led_cluster, newcomer, node, request, run_ticks, settle};
 use super::units::{NoStore, drain_messages, follower_of_two, from_leader};
 use crate::raft::membership::configuration::Configuration;
+use crate::raft::membership::request::{AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::{Append, AppendOutcome, Message, MessageBody, RoleKind, entry};
 
 #[test]
@@ -124,4 +125,25 @@ fn damaged_leaders_that_cannot_hand_over_take_turns_and_wait_ever_longer() {
             assert_eq!(reign.len() / timeout, 1 << nth, "reign {nth} of node {id}");
         }
     }
+}
+
+#[test]
+fn a_sole_voter_tells_its_learner_of_no_entry_that_it_may_still_take_back() {
+    let mut cluster = led_cluster(1);
+    cluster.join(NodeId(2), Some(LEADER));
+    let join = JoinRequest { wanted_role: JoinerWantedRole::Copy, ..newcomer(2) };
+    let _under_way = request(&mut cluster, &AdminRequest::Join(join));
+    run_ticks(&mut cluster, 30);
+
+    let applied = node(&mut cluster, 1).last_index();
+    node(&mut cluster, 1).pause_applying(true, false);
+    node(&mut cluster, 1).propose(entry::command_payload(b"x")).unwrap();
+    run_ticks(&mut cluster, 5);
+    assert_eq!(node(&mut cluster, 1).commit_index(), applied.next());
+    assert_eq!(node(&mut cluster, 1).witnessed()[&incarnation(1)].held.index, applied);
+    assert_eq!(node(&mut cluster, 2).last_index(), applied);
+
+    node(&mut cluster, 1).pause_applying(false, false);
+    settle(&mut cluster);
+    assert_eq!(node(&mut cluster, 2).last_index(), applied.next());
 }

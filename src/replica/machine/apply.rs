@@ -246,7 +246,7 @@ impl Replica {
                 sometimes!("a batch of entries was applied by a background job");
                 let mut map = self.map.clone_allowing_blocking_reads();
                 // In a run that knows of no damage, the failure of this batch makes it known.
-                if self.needs_trials() || (!self.has_replayed_log() && self.is_sole_member()) {
+                if self.needs_trials() || (!self.has_replayed_log() && self.is_sole_voter()) {
                     map.allow_expiry_of_unreadable_pairs();
                 }
                 let entries = commands.cloned().collect();

@@ -1,4 +1,4 @@
-//! Lets a node without other members go on beside a damaged table.
+//! Lets a node without other voters go on beside a damaged table.
 //!
 //! | what needs the damaged block | result |
 //! |---|---|
@@ -25,7 +25,7 @@ impl Replica {
     pub(super) fn needs_trials(&self) -> bool {
         self.trials.is_retracting()
             || (self.tables.suspect_table(&self.map).is_some()
-                && self.is_sole_member()
+                && self.is_sole_voter()
                 && !self.map.has_resident_copy())
     }
 

@@ -173,7 +173,7 @@ impl Replica {
             || (self.is_converting_jobs() && self.raft.has_ready())
             || self.can_search_for_victims()
             || (self.evictor.is_running() && self.raft.has_ready())
-            || (self.tables.damage().is_some() && self.is_sole_member() && self.raft.has_ready())
+            || (self.tables.damage().is_some() && self.is_sole_voter() && self.raft.has_ready())
     }
 
     /// Carries out one `Ready`, in an order that safety depends on:

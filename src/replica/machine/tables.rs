@@ -5,7 +5,7 @@
 //! starts the jobs that it returns, and passes their results back.
 //!
 //! It also acts on damage. A member with a damaged table [awaits repair](crate::replica::tables::repair). A node
-//! without other members [goes on](super::damage), and any other node that cannot be repaired stops once it needs the
+//! without other voters [goes on](super::damage), and any other node that cannot be repaired stops once it needs the
 //! lost bytes.
 //!
 //! `self.map.tables()` is the list of table files that the map reads, while `self.tables` is the `Tables` that manages
@@ -83,12 +83,10 @@ impl Replica {
     /// Returns the facts about this replica that the decisions on tables depend on.
     #[inline]
     pub fn view(&self) -> ReplicaView {
-        let configuration = self.raft.configuration();
-        let mut voters = configuration.voters().chain(configuration.outgoing());
         ReplicaView {
             is_leader: self.is_leader(),
             is_sole_member: self.is_sole_member(),
-            has_other_voter: voters.any(|voter| voter.id != self.membership.node_id()),
+            has_other_voter: !self.is_sole_voter(),
             is_writing_snapshot: self.snapshot.is_writing(),
             is_streaming: self.transfers.is_streaming(),
             is_sending_file: self.transfers.is_sending_file(),
@@ -314,15 +312,15 @@ impl Replica {
         }
     }
 
-    /// Handles damage in a block that some work needed. Stops a node that has other members, unless a repair can replace
-    /// the block. Returns whether the damage is a sole member's, and its table is still part of the map.
+    /// Handles damage in a block that some work needed. Stops a node that has other voters, unless a repair can replace
+    /// the block. Returns whether the damage is a sole voter's, and its table is still part of the map.
     pub(super) fn on_needed_block_damaged(
         &mut self,
         damage: TableDamage,
         effects: &mut impl ReplicaEnvironment,
     ) -> bool {
         let is_in_map = self.record_damage(damage, effects);
-        if self.is_sole_member() {
+        if self.is_sole_voter() {
             return is_in_map;
         }
 

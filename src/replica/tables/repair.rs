@@ -18,7 +18,7 @@
 //!
 //! A member that is [too full to merge](super::intake) awaits repair in the same way.
 //!
-//! A node without other members refuses only what needs the lost bytes (`replica/machine/damage.rs`). Any other node that
+//! A node without other voters refuses only what needs the lost bytes (`replica/machine/damage.rs`). Any other node that
 //! cannot be repaired keeps running until it needs those bytes, and then stops.
 
 use std::time::Duration;
@@ -48,7 +48,7 @@ pub(super) struct KnownDamage {
 /// The known damage of the map's tables, and the state of its repair.
 #[derive(Debug, Default)]
 pub(super) struct Repair {
-    /// The first damage that was found in a table which the map still has. A sole member keeps that of the newest table.
+    /// The first damage that was found in a table which the map still has. A sole voter keeps that of the newest table.
     damage: Option<KnownDamage>,
     /// Whether the node awaits repair.
     is_awaited: bool,
@@ -139,10 +139,10 @@ impl Tables {
         (!is_only_missing && map.tables().iter().any(|table| table.name() == name)).then_some(name)
     }
 
-    /// Returns how many of the oldest tables a sole member cannot merge, because the last of them is damaged.
+    /// Returns how many of the oldest tables a sole voter cannot merge, because the last of them is damaged.
     pub(super) fn unmergeable_count(&self, map: &StateMachine, view: ReplicaView) -> usize {
         match &self.repair.damage {
-            Some(known) if view.is_sole_member && !known.damage.is_missing => {
+            Some(known) if !view.has_other_voter && !known.damage.is_missing => {
                 map.tables().iter().position(|table| table.is(&known.table)).map_or(0, |place| place + 1)
             }
             _ => 0,
@@ -183,9 +183,6 @@ impl Tables {
             (false, _) if damage.is_missing => {
                 return Some(damage.with_salvage_advice("take a backup while the map is still open"));
             }
-            (false, _) if !view.is_sole_member => {
-                return Some(damage.with_salvage_advice("no other voter can repair this node"));
-            }
             (false, _) => return Some(damage.with_salvage_advice("calls that need that block fail")),
         };
 
@@ -200,12 +197,12 @@ impl Tables {
         };
 
         // Only the first damage is kept, because a repair replaces all tables. Further reports lengthen the pause
-        // between rechecks. But a sole member must know the newest table that it cannot merge.
+        // between rechecks. But a sole voter must know the newest table that it cannot merge.
         let is_newer = |known: &KnownDamage| {
             !damage.is_missing
                 && (known.damage.is_missing || known.table.name().through < table.name().through)
         };
-        if self.repair.damage.as_ref().is_some_and(|known| !(view.is_sole_member && is_newer(known))) {
+        if self.repair.damage.as_ref().is_some_and(|known| view.has_other_voter || !is_newer(known)) {
             self.repair.rechecks = self.repair.rechecks.saturating_add(1);
             return true;
         }

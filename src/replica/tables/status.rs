@@ -132,7 +132,8 @@ impl Tables {
             scrub_total_bytes: scrub.total_bytes,
             scrub_period_s: scrub.period.as_secs(),
             scrub_age_s: scrub.age.as_secs(),
-            damaged: (self.is_damaged() || (view.is_sole_member && self.suspect_table(map).is_some())).into(),
+            damaged: (self.is_damaged() || (!view.has_other_voter && self.suspect_table(map).is_some()))
+                .into(),
             awaits_repair: self.awaits_repair().into(),
             ..counted
         }

@@ -1,8 +1,8 @@
-//! Keeps the entries that need a damaged block out of the log of a node that has no other member.
+//! Keeps the entries that need a damaged block out of the log of a node that has no other voter.
 //!
 //! No leader can repair such a node, and an entry that it cannot apply would stop it at every start. So while a table is
 //! known to be damaged, each entry is first applied to a clone of the map, the *tip*, and is refused if that fails. These
-//! *trials* wait for the disk, which only a node without peers may do. An intact map makes none.
+//! *trials* wait for the disk, which only a node that no election can depose may do. An intact map makes none.
 //!
 //! The write that is the first to meet the damage has had no trial. Its entry is in the log, but no client has seen its
 //! effect, and no other member has a copy. So the node *retracts* it:

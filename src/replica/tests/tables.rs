@@ -82,8 +82,22 @@ impl TableCluster {
     }
 
     fn sole_node_with(adjust: impl FnOnce(ReplicaConfig) -> ReplicaConfig) -> Self {
+        Self::sole_voter(false, adjust)
+    }
+
+    /// A learner is node 2, which is not among the cluster's nodes and never responds.
+    fn sole_voter(has_learner: bool, adjust: impl FnOnce(ReplicaConfig) -> ReplicaConfig) -> Self {
         let (limits, membership) = (Limits::default(), StaticMembership { voters: [NodeId(1)].into() });
-        let configurations = vec![(Index(0), Arc::new(configuration_of(&membership)))];
+        let mut configuration = configuration_of(&membership);
+        if has_learner {
+            let learner = Member {
+                disk: DiskId([2; 16]),
+                role: Role::Learner,
+                address: Some(address(NodeId(2)).into()),
+            };
+            configuration.members.insert(NodeId(2), learner);
+        }
+        let configurations = vec![(Index(0), Arc::new(configuration))];
         let log = PersistedRaftState { configurations, ..recovered_log((1, 0), &membership, limits) };
         let raft = Raft::new(RaftConfig { disk: DiskId([1; 16]), ..raft_config(1, MAX_RAFT_STATE) }, log)
             .expect("valid");
@@ -91,12 +105,11 @@ impl TableCluster {
             tables: small_table_sizes(),
             ..replica_config(&membership, MAX_RAFT_STATE)
         });
-        Self::from_cluster(TestCluster::from_replicas(vec![replica_from_setup(
-            &NodeSetup::empty(1),
-            raft,
-            limits,
-            config,
-        )]))
+        let replica = replica_from_setup(&NodeSetup::empty(1), raft, limits, config);
+        let mut cluster =
+            TestCluster { partitioned: vec![1], ..TestCluster::unstarted(vec![with_effects(replica)]) };
+        cluster.run_ticks(200);
+        Self::from_cluster(cluster)
     }
 
     fn of_three() -> Self {

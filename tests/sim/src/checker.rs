@@ -79,7 +79,7 @@ impl InvariantChecker {
         self.entries.check_log_matching(id, &node.shadow.log, &batch.entries)
     }
 
-    /// Checks the one exception to Leader Append-Only (Raft paper, Figure 3). A sole member may take back its entries after `last` if
+    /// Checks the one exception to Leader Append-Only (Raft paper, Figure 3). A sole voter may take back its entries after `last` if
     /// a read of a table has kept it from applying them, and none was applied or acknowledged.
     fn check_retraction(&self, node: &mut SimNode, last: Index) -> CheckResult {
         let id = node.id();
@@ -89,8 +89,8 @@ impl InvariantChecker {
         // Each entry that was ever applied or acknowledged is among the committed ones.
         let kept = process.replica.map().applied_index().max(Index(self.committed.len() as u64));
         let is_own = node.shadow.log.term_at(last.next()) == Some(process.replica.soft_state().term);
-        let wrong = if !process.is_alone() {
-            "it has other members"
+        let wrong = if !process.votes_alone() {
+            "it has other voters"
         } else if !has_failed_to_apply {
             "no read of a table has failed"
         } else if last < kept {
@@ -256,9 +256,9 @@ impl InvariantChecker {
             true => status.committed.min(node.shadow.log.last()),
             false => status.committed,
         };
-        // A sole member's entry is final only once it is applied: see `check_retraction`.
+        // A sole voter's entry is final only once it is applied: see `check_retraction`.
         let committed =
-            if process.is_alone() { committed.min(applied.max(process.committed)) } else { committed };
+            if process.votes_alone() { committed.min(applied.max(process.committed)) } else { committed };
         let mut index = process.committed.max(Index(node.shadow.log.base.index.0.min(status.committed.0)));
         while index < committed {
             index = index.next();

@@ -167,7 +167,8 @@ impl World {
         is_it
     }
 
-    /// Whether a damaged table explains a stop. Only a node without another voter, or below cluster version 4, stops for damage.
+    /// Whether a damaged table explains a stop. Only a sole voter that cannot take an entry back, or a node below cluster
+    /// version 4, stops for damage.
     pub fn table_damage_explains_stop(&self, node_index: usize, why: &str) -> bool {
         let node = &self.nodes[node_index];
         if why.contains("a write in the log needs that block") {
@@ -175,8 +176,7 @@ impl World {
         }
         node.may_have_damaged_tables
             && why.contains("/table-")
-            && (why.contains("no other voter can repair this node")
-                || why.contains("a repair needs cluster version 4"))
+            && why.contains("a repair needs cluster version 4")
     }
 }
 

@@ -59,9 +59,9 @@ impl Leader {
     }
 }
 
-/// Returns the index of the last entry that may be sent to a follower. A non-voter gets only committed entries.
+/// Returns the index of the last entry that may be sent to a follower. A non-voter gets only entries whose commit is final.
 pub(super) fn last_sendable_index(core: &RaftCore, peer: &FollowerProgress) -> Index {
-    if peer.has_vote { core.log.last().index } else { core.committed }
+    if peer.has_vote { core.log.last().index } else { core.final_commit_index() }
 }
 
 /// Sends the next append to a follower. Returns `false` without sending if the follower needs a snapshot instead,
@@ -93,7 +93,7 @@ fn send_append(
         None => prev.index,
     };
     let bytes = entries.iter().map(|entry| entry.payload.len()).sum();
-    let commit = core.committed;
+    let commit = if peer.has_vote { core.committed } else { core.final_commit_index() };
     let number = peer.record_sent_append(through, bytes, commit);
     core.send(to, MessageBody::Append(Append { number, prev, commit, entries }));
     Ok(true)

@@ -305,7 +305,7 @@ impl Replica {
                 let response = match outcome {
                     _ if self.compaction.merges_all_tables && self.tables.has_full_merge_failed() => {
                         let damage =
-                            self.tables.damage().filter(|damage| !damage.is_missing && self.is_sole_member());
+                            self.tables.damage().filter(|damage| !damage.is_missing && self.is_sole_voter());
                         let refusal = damage.map(|damage| damage.refusal_of_call());
                         Err(refusal.unwrap_or_else(|| unless_descriptors_lack(Refusal::NoSpace, effects)))
                     }

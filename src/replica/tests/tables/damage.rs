@@ -1,4 +1,4 @@
-//! A node without other members, and with a damaged table.
+//! A node without other voters, and with a damaged table.
 
 use super::*;
 
@@ -15,7 +15,17 @@ fn append_to_damaged_value() -> Command {
 
 #[test]
 fn the_first_write_that_meets_the_damage_is_retracted_with_those_behind_it_and_then_refused_alone() {
-    let mut cluster = damaged_node(small_table_sizes());
+    check_retraction(damaged_node(small_table_sizes()));
+}
+
+#[test]
+fn a_sole_voter_with_a_learner_goes_on_beside_its_damage_too() {
+    let cluster = TableCluster::sole_voter(true, |config| config);
+    cluster.flip_value_bit(0, UNCACHED_KEY);
+    check_retraction(cluster);
+}
+
+fn check_retraction(mut cluster: TableCluster) {
     let before = cluster.replica(0).raft().last_index();
     let requests =
         [cluster.send_write(append_to_damaged_value()), cluster.send_write(put("zz", "retracted"))];

@@ -127,6 +127,11 @@ impl SimProcess {
         self.replica.raft().configuration().members_and_leaving_voters().count() == 1
     }
 
+    /// Returns whether the node is the only voter of its newest configuration. It may have learners.
+    pub fn votes_alone(&self) -> bool {
+        !self.replica.view().has_other_voter
+    }
+
     /// Returns whether the replica has found a table of its map damaged, in this run or an earlier one.
     pub fn suspects_table(&self) -> bool {
         self.replica.tables().suspect_table(self.replica.map()).is_some()

@@ -78,7 +78,10 @@ impl World {
         self.checker.has_quota_by_disk |=
             is_alone || matches!(process.replica.quota().set_by, Some(QuotaSource::Disk { .. }));
         let knows_of_damage = knew_of_damage || process.suspects_table();
-        node.check_replica_left_tables_alone(was_alone || is_alone, knows_of_damage);
+        node.check_replica_left_tables_alone(
+            was_alone || is_alone || (knows_of_damage && process.votes_alone()),
+            knows_of_damage,
+        );
 
         let replica = &process.replica;
         let has_outgrown_memory = replica.map().footprint() > replica.tables().sizes().map_bytes;
@@ -133,10 +136,10 @@ impl World {
         let Some(model) = &mut self.model else { return };
         model.apply_committed(self.checker.committed());
 
-        // An entry must be visible once it is committed. A sole member acknowledges nothing before it has applied it, and
+        // An entry must be visible once it is committed. A sole voter acknowledges nothing before it has applied it, and
         // lends its map until then.
         let visible_through = match &self.nodes[node_index].process {
-            Some(process) if process.is_alone() => process.replica.map().applied_index().0,
+            Some(process) if process.votes_alone() => process.replica.map().applied_index().0,
             Some(_) => committed.0,
             None => model.last_index(),
         };
