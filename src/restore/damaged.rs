@@ -15,12 +15,16 @@ pub(super) struct DamagedSnapshot {
     /// What is left of a damaged file that has pairs.
     pub(super) content: Option<DamagedContent>,
     pub(super) tables: Vec<SalvagedTable>,
+    /// An empty map with the limits and the log time in the directory's copy of its settings, if that is readable.
+    pub(super) copied_head: Option<StateMachine>,
 }
 
 impl DamagedSnapshot {
     /// Returns whether the map's limits are known.
     pub(super) fn has_head(&self) -> bool {
-        self.file.is_some() || self.content.as_ref().is_some_and(|content| content.head.is_some())
+        self.file.is_some()
+            || self.copied_head.is_some()
+            || self.content.as_ref().is_some_and(|content| content.head.is_some())
     }
 }
 

@@ -1,13 +1,12 @@
 //! Tracks which keys of a recovered map may be missing or outdated, while the log is replayed on it.
 //!
-//! Doubts begin with a [salvage](super::salvage), with a mended log entry, or with a gap in the log. They spread to
+//! Doubts begin with a [salvage](super::salvage), or with a gap in the log. They spread to
 //! whatever depends on a doubtful key, and end when a key is simply overwritten:
 //!
 //! | a write that | leaves its keys |
 //! |---|---|
 //! | reads no doubtful key, such as a put or a delete | certain |
 //! | has a condition on a doubtful key, appends to it, or clears a range with one | doubtful |
-//! | is in a mended entry | doubtful |
 //! | is of a session that began before a lost entry or snapshot, and so may be a retry | doubtful |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,17 +31,17 @@ use crate::kv::{
 ///
 /// | damage | cost |
 /// |---|---|
-/// | one byte of a snapshot, of a backup, or of a table's index | nothing, because the checksums locate the byte |
-/// | one byte of the log | at most the keys of one write are in doubt |
+/// | one byte of a snapshot or of a backup | nothing, because the checksums locate the byte |
 /// | a block of a table | its pairs. About one in a hundred older keys between them is in doubt too |
-/// | more of a table's index | up to a mebibyte of pairs for each damaged block of the index |
-/// | more of a table's end | up to a mebibyte of pairs, and the table's deletes and TTLs. All older keys are in doubt |
+/// | a table's index, or one of its two footers | nothing |
+/// | both footers of a table | no intact pair, but older keys are in doubt |
+/// | more than a byte of the index or the footer of a table that release 0.9.0 or earlier wrote | up to a mebibyte of pairs for each block of the index. The footer also costs the table's deletes and TTLs, and all its pairs if their values have 0 or 8 bytes |
 /// | a missing table | its pairs. All older keys are in doubt |
-/// | more of a large map's snapshot file | no pair. Set the quota and revoke keys again |
+/// | more of a large map's snapshot file | nothing |
 /// | more of a small map's snapshot | the pairs in each damaged 64 KiB. Damage to the TTLs at its end puts many keys in doubt |
 /// | the whole file `CLOCK` | no pair. Any key with a TTL may have expired |
 /// | more of a backup | the whole backup |
-/// | more of the log | the writes in the damaged part. Nothing shows their keys, so any key may be outdated |
+/// | the log | the writes in the damaged part. Nothing shows their keys, so any key may be outdated |
 ///
 /// A backup among the sources removes the doubts about the tables that are older than it.
 ///
@@ -177,9 +176,8 @@ impl Doubts {
         map: &mut StateMachine,
         position: Position,
         proposal: Proposal,
-        is_mended: bool,
     ) -> ReadResult<()> {
-        let follows_doubts = (is_mended || !self.is_empty()) && proposal.request.is_client_write();
+        let follows_doubts = !self.is_empty() && proposal.request.is_client_write();
         let Some((owner, id)) = proposal.request.owner_and_request_id().filter(|_| follows_doubts) else {
             return map.apply(position, proposal).map(drop);
         };
@@ -190,7 +188,7 @@ impl Doubts {
         }
 
         let footprint = Footprint::of(&proposal.request, position.index);
-        let is_doubtful = is_mended || may_be_retry || self.is_any_read(map, &footprint, &proposal)?;
+        let is_doubtful = may_be_retry || self.is_any_read(map, &footprint, &proposal)?;
         let mut keys = footprint.written;
         if is_doubtful {
             self.first_lost.get_or_insert(position.index);

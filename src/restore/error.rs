@@ -92,6 +92,8 @@ pub enum RestoreError {
     /// A newer source would replace the writes of an older one, and nothing shows that it contains them. That is so if the
     /// two have no entry in common, and the older is damaged, is a backup of release 0.8.0 or earlier, or is from too
     /// many elections ago. Each open of a private map counts as an election.
+    ///
+    /// The same goes for a damaged newer source whose log would be replayed on the older one's snapshot.
     #[error(
         "{} cannot be compared with the newer {}, and has writes that the newer lacks if a data directory was ever put back \
          from a copy: if none was, leave the older out; otherwise keep both, and restore or export each alone",

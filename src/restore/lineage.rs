@@ -26,6 +26,7 @@
 //! | two sources have committed entries of different leaderships at one index         | `Diverged`     |
 //! | the newest source lacks an entry that another source knew to be committed        | `Diverged`     |
 //! | a snapshot replaces a source's writes, and nothing shows that it contains them   | `Incomparable` |
+//! | a log continues another source's snapshot, and only their terms connect them     | `Incomparable` |
 //! | a source has no id and no link to the others, and goes beyond what they restore  | `Unidentified` |
 //! | a source has no id and no link to the others, and stays within what they restore | it is ignored  |
 //!
@@ -37,6 +38,8 @@
 //!
 //! One cluster can also show two ids. A leader may have died before its id was committed. And a leader of release 0.2.0
 //! draws a new id when it raises the version to 2.
+
+use std::path::Path;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Index, Position};
@@ -161,17 +164,51 @@ impl<'a> RestoreSourceComparison<'a> {
         Ok(())
     }
 
-    /// Refuses a replay from the snapshot at `start` if a source ends before it, and is not proven to lead up to it. That
-    /// source's writes would be dropped unseen if they were of another history.
-    pub(super) fn check_replaced_sources(&self, start: Position) -> Result<(), RestoreError> {
+    /// Refuses a replay from the snapshot at `start` of the source `owner` if a source ends before it, and is not proven to
+    /// lead up to it. That source's writes would be dropped unseen if they were of another history.
+    pub(super) fn check_replaced_sources(
+        &self,
+        start: Position,
+        owner: Option<&Path>,
+    ) -> Result<(), RestoreError> {
+        let Some(owner) = self.index_of(owner) else { return Ok(()) };
+        let mut unproven = self.unproven_sources(start, owner);
+        match unproven.find(|at| !self.continues(*at, start)) {
+            Some(older) => Err(self.incomparable_error(older, owner)),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses such a replay if another source goes on from `start`, and is not proven to have that snapshot's history. Equal
+    /// terms are no proof, because copies of one directory count their terms alike.
+    pub(super) fn check_continuing_sources(
+        &self,
+        start: Position,
+        owner: Option<&Path>,
+    ) -> Result<(), RestoreError> {
+        let Some(owner) = self.index_of(owner) else { return Ok(()) };
+        let mut unproven = self.unproven_sources(start, owner);
+        match unproven.find(|at| self.continues(*at, start)) {
+            Some(newer) => Err(self.incomparable_error(owner, newer)),
+            None => Ok(()),
+        }
+    }
+
+    fn index_of(&self, path: Option<&Path>) -> Option<usize> {
+        self.sources.iter().position(|source| Some(source.path.as_path()) == path)
+    }
+
+    /// Returns whether source number `at` has entries that may follow the one at `start`.
+    fn continues(&self, at: usize, start: Position) -> bool {
+        let last = self.sources[at].last;
+        last.index > start.index && last.term >= start.term
+    }
+
+    /// Returns the used sources whose writes up to `start` are not proven to be those of source number `owner`.
+    fn unproven_sources(&self, start: Position, owner: usize) -> impl Iterator<Item = usize> {
         // For each source, the index up to which it is known to have the restored history.
-        let reaches_start = |source: &RestoreSourceFacts| {
-            source.committed_index() >= start.index
-                || source.entries.get(&start.index).is_some_and(|entry| entry.term == start.term)
-        };
-        let mut proven = Vec::from_iter(
-            self.sources.iter().map(|source| if reaches_start(source) { start.index } else { Index(0) }),
-        );
+        let mut proven = vec![Index(0); self.sources.len()];
+        proven[owner] = start.index;
 
         // A proof may lead through other sources.
         for _ in self.source_indexes() {
@@ -182,16 +219,24 @@ impl<'a> RestoreSourceComparison<'a> {
             }
         }
 
-        let is_unproven = |at: &usize| {
-            let RestoreSourceFacts { has_data, acknowledged, .. } = self.sources[*at];
-            self.is_source_used(*at) && has_data && proven[*at] < acknowledged && acknowledged < start.index
-        };
-        let Some(older) = self.source_indexes().find(is_unproven) else { return Ok(()) };
-        let newer = self.sources.iter().find(|source| source.committed.contains(&start));
-        Err(RestoreError::Incomparable {
-            older: self.sources[older].path.clone(),
-            newer: newer.unwrap_or(&self.sources[self.anchor]).path.clone(),
+        // The last entry of a read-only map's backup is in no log, and does not count as acknowledged.
+        let shared = start.index.min(self.sources[owner].acknowledged);
+        self.source_indexes().filter(move |at| {
+            let RestoreSourceFacts { has_data, acknowledged, last, .. } = self.sources[*at];
+            // Entries of an older term at or beyond `start` were never committed.
+            let is_deposed = acknowledged >= start.index && last.term < start.term;
+            let has_start =
+                self.sources[*at].entries.get(&start.index).is_some_and(|entry| entry.term == start.term);
+            let needed = if has_start { shared } else { acknowledged.min(shared) };
+            self.is_source_used(*at) && has_data && !is_deposed && proven[*at] < needed
         })
+    }
+
+    fn incomparable_error(&self, older: usize, newer: usize) -> RestoreError {
+        RestoreError::Incomparable {
+            older: self.sources[older].path.clone(),
+            newer: self.sources[newer].path.clone(),
+        }
     }
 
     fn source_indexes(&self) -> impl Iterator<Item = usize> + use<> {

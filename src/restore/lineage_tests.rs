@@ -300,7 +300,8 @@ fn a_corrupt_or_truncated_snapshot_still_identifies_its_cluster() {
     sources.check(&["x", "corrupt"], OtherCluster);
     sources.check(&["x", "cut"], OtherCluster);
     sources.backup("y", &y.up_to(14));
-    sources.check(&["y", "corrupt"], Restores(30, Some(Y)));
+    sources.check(&["y", "corrupt"], Incomparable);
+    sources.check(&["corrupt"], Restores(22, Some(Y)));
 }
 
 #[test]
@@ -320,7 +321,7 @@ fn a_restore_takes_no_entries_from_a_source_of_an_unknown_cluster() {
     sources.backup("level 1", &Log::new(2).puts("x", 15));
     sources.check(&["x", "nameless"], Unidentified);
     sources.check(&["level 1", "nameless"], Unidentified);
-    sources.check(&["nameless"], NoBeginning);
+    sources.check(&["nameless"], Restores(22, None));
     // A common write links it to a source with an id.
     sources.dir("y", &y.up_to(14));
     sources.check(&["y", "nameless"], Restores(30, Some(Y)));
@@ -599,5 +600,30 @@ fn a_fenced_directory_is_restored_without_the_snapshot_of_the_other_history() {
         assert!(matches!(sources.look(&[name]), Err(RestoreError::Diverged { .. })));
         sources.file(name, FENCED, |disk| files::encode_fenced_file(disk, "a test"));
         sources.check(&[name], Restores(5, Some(X)));
+
+        sources.corrupt(name, own.last());
+        sources.check(&[name], Restores(4, Some(X)));
     }
+}
+
+#[test]
+fn a_damaged_directory_continues_a_backup_only_if_more_than_their_terms_connect_them() {
+    let sources = Sources::new();
+    let common = Log::new(2).id(X);
+    let ours = common.clone().raise(1).puts("ours", 9);
+    sources.backup("ours", &ours.up_to(8));
+    sources.backup("theirs", &common.clone().raise(2).puts("theirs", 3));
+    sources.backup("unnamed", &common.puts("unnamed", 4));
+
+    let snapshot = sources.compacted("damaged", &ours, 8);
+    sources.record("damaged", X);
+    truncate_file(&snapshot);
+    sources.check(&["ours", "damaged"], Restores(9, Some(X)));
+    sources.check(&["theirs", "damaged"], Diverged(8));
+    sources.check(&["unnamed", "damaged"], Incomparable);
+
+    destroy_header(&snapshot);
+    sources.check(&["theirs", "damaged"], Incomparable);
+    sources.check(&["unnamed"], Restores(4, Some(X)));
+    sources.check(&["damaged"], Restores(6, Some(X)));
 }

@@ -6,7 +6,7 @@
 //! 4. Apply those entries in order, taking each from any source that has it intact. Stop at the first entry that no
 //!    source has.
 //! 5. If that ends before a newer snapshot that is damaged, [salvage](super::salvage) that snapshot, and replay
-//!    the logs on it instead.
+//!    the logs on it instead. If no source has any pair to start from, that snapshot counts as empty.
 //! 6. If the log is that of a cluster's only member, go on past its gaps. No other leader has replaced its entries.
 //!
 //! Step 3 is needed because a log may hold entries that a later leader has overwritten, and because damage splits a log
@@ -30,6 +30,7 @@ use raftmap_storage::names::LOG_CLOCK_FILE;
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{ContiguousLogRun, SalvagedLog};
 
+use super::damaged::DamagedSnapshot;
 use super::doubts::Doubts;
 use super::evidence::{RestoreSourceFacts, logged_configurations};
 use super::in_file::FileBackedSnapshot;
@@ -143,20 +144,38 @@ fn merge_restore_sources<F: Fs>(
     let mut used: Vec<&mut OpenedSource<F>> = used.map(|(_, source)| source).collect();
     let start = starting_state_for_replay(&mut used)?.or_else(|| start_without_first_entries(fs, &used));
     let mut state = start.map(|start| RecoveredState::replayed(start, &mut used, reading)).transpose()?;
-    let mut proof = state.as_ref().map_or(Ok(()), |state| comparison.check_replaced_sources(state.start));
+    let mut proof = Ok(());
+    if let Some(RecoveredState { start, .. }) = state {
+        let has_start = |source: &&&mut OpenedSource<F>| {
+            source.snapshot.as_ref().is_some_and(|snapshot| snapshot.position() == start)
+        };
+        let owner = used.iter().find(has_start).map(|source| source.path.as_path());
+        proof = comparison
+            .check_replaced_sources(start, owner)
+            .and(comparison.check_continuing_sources(start, owner));
+    } else if used.iter().all(|source| source.damaged.is_none()) {
+        // With no pair left to start from, the writes after a snapshot are still worth keeping.
+        for source in &mut used {
+            source.damaged = source.destroyed.take();
+        }
+    }
 
     // Step 5. A source that cannot be compared with the snapshot may still fill its holes, but with doubtful pairs.
     if let Some((own, position)) = salvage::newest_damaged(&used)
-        && state.as_ref().is_none_or(|state| !state.has_reached(position))
+        && state.as_ref().is_none_or(|state| {
+            !state.has_reached(position) || (proof.is_err() && state.start.index < position.index)
+        })
     {
-        let unproven = comparison.check_replaced_sources(position).err();
+        let owner = Some(used[own].path.as_path());
+        let unproven = comparison.check_replaced_sources(position, owner).err();
+        let continued = comparison.check_continuing_sources(position, owner);
         let salvaged = salvage::salvage(&mut used, own, unproven.is_none(), &reading.progress)?;
         if let Some(Salvaged { cluster, configuration, clock_offset_ms, map, doubts }) = salvaged {
             let is_whole = doubts.is_empty();
             let start = StartingState { cluster, configuration, clock_offset_ms, map, in_file: None, doubts };
             describe_salvage(&mut sources, used[own], unproven.as_ref());
             state = Some(RecoveredState::replayed(start, &mut used, reading)?);
-            proof = unproven.filter(|_| is_whole).map_or(Ok(()), Err);
+            proof = unproven.filter(|_| is_whole).map_or(continued, Err);
         }
     }
 
@@ -200,11 +219,8 @@ fn describe_salvage<F: Fs>(
     let Some(damage) = described.and_then(|source| source.damage.as_mut()) else { return };
 
     let has_header = |position| salvaged.headers.iter().any(|header| header.position == position);
-    if salvaged
-        .damaged
-        .as_ref()
-        .is_some_and(|snapshot| !snapshot.has_head() || !has_header(snapshot.position))
-    {
+    let has_settings = |snapshot: &DamagedSnapshot| snapshot.has_head() && has_header(snapshot.position);
+    if !salvaged.damaged.as_ref().is_none_or(has_settings) {
         damage.push_str("; the map's limits, its quota and its revoked keys may be outdated or reset");
     }
     if let Some(RestoreError::Incomparable { older, .. }) = unproven {
@@ -301,9 +317,11 @@ impl<F: Fs> RecoveredState<F> {
                 highest.is_some_and(|highest| index <= *highest)
             };
 
-            let read =
-                read_entry(&mut logs, index, is_in_history).filter(|read| read.entry.position.index <= last);
-            if !read.map_or(Ok(false), |read| self.execute(&read))? {
+            let mut usable =
+                logs.iter_mut().enumerate().filter(|(log_number, log)| is_in_history(*log_number, log));
+            let entry =
+                usable.find_map(|(_, log)| log.entry(index)).filter(|entry| entry.position.index <= last);
+            if !entry.map_or(Ok(false), |entry| self.execute(&entry))? {
                 is_cut_short = true;
                 break;
             }
@@ -330,7 +348,7 @@ impl<F: Fs> RecoveredState<F> {
             return Ok(());
         }
         let mut logs: Vec<_> = opened.iter_mut().filter_map(|source| source.log.as_mut()).collect();
-        let [log] = &logs[..] else { return Ok(()) };
+        let [log] = &mut logs[..] else { return Ok(()) };
         let last = log.last(Index(u64::MAX)).index;
         let has_lost_tail = log.may_have_lost_tail_entries();
 
@@ -340,18 +358,18 @@ impl<F: Fs> RecoveredState<F> {
             if index <= applied.index {
                 continue;
             }
-            let Some(read) = read_entry(&mut logs, index, |_, _| true) else { continue };
+            let Some(entry) = log.entry(index) else { continue };
 
             // Even between consecutive indexes, a gap may have replaced an entry that the member had taken back.
-            let piece = logs[0].place(index).map(|(_, piece)| piece);
-            let is_next = first_index(&read.entry) == applied.index.next();
+            let piece = log.place(index).map(|(_, piece)| piece);
+            let is_next = first_index(&entry) == applied.index.next();
             if std::mem::replace(&mut current_piece, piece) != piece || !is_next {
                 self.doubts.lose_entries_before(index);
             }
             if !is_next {
                 self.map.jump_to_position(Position { index: index.prev(), ..applied });
             }
-            self.execute(&read)?;
+            self.execute(&entry)?;
         }
 
         // If the end is lost too, even the writes after a gap may be outdated.
@@ -379,44 +397,20 @@ impl<F: Fs> RecoveredState<F> {
         }
     }
 
-    /// Applies the next entry to the map, and keeps track of the newest configuration. Returns `false` if the entry does
-    /// not continue this history: it is of an earlier term, or was mended and makes no sense.
-    fn execute(&mut self, &ReadEntry { ref entry, is_mended }: &ReadEntry) -> Result<bool, RestoreError> {
+    /// Applies the next entry to the map, and keeps track of the newest configuration. Returns `false` if the entry is
+    /// of an earlier term, and so does not continue this history.
+    fn execute(&mut self, entry: &Entry) -> Result<bool, RestoreError> {
         if entry.position.term < self.map.applied().term {
             return Ok(false);
         }
 
         let doubts = &mut self.doubts;
-        let apply = |map: &mut _, position, proposal| doubts.apply(map, position, proposal, is_mended);
-        match source::apply_entry_with(&mut self.map, entry, apply) {
-            Ok(Some(configuration)) => self.configuration = configuration,
-            Ok(None) => {}
-            Err(RestoreError::Entry { .. }) if is_mended => return Ok(false),
-            Err(error) => return Err(error),
+        let apply = |map: &mut _, position, proposal| doubts.apply(map, position, proposal);
+        if let Some(configuration) = source::apply_entry_with(&mut self.map, entry, apply)? {
+            self.configuration = configuration;
         }
         Ok(true)
     }
-}
-
-/// An entry of a log, and whether a byte of it had to be mended.
-struct ReadEntry {
-    entry: Entry,
-    is_mended: bool,
-}
-
-/// Reads the entry at `index` from the first usable log that has it intact, or else from the first that has it mended.
-/// `is_usable` takes a log and its number.
-fn read_entry<F: Fs>(
-    logs: &mut [&mut SalvagedLog<F>],
-    index: Index,
-    is_usable: impl Fn(usize, &SalvagedLog<F>) -> bool,
-) -> Option<ReadEntry> {
-    [false, true].into_iter().find_map(|is_mended| {
-        let mut usable = logs.iter_mut().enumerate().filter(|(log_number, log)| is_usable(*log_number, log));
-        let entry =
-            usable.find_map(|(_, log)| if is_mended { log.mended_entry(index) } else { log.entry(index) })?;
-        Some(ReadEntry { entry, is_mended })
-    })
 }
 
 /// Finds the log pieces that belong to the history, walking from the most up-to-date entry at or below `limit` down to

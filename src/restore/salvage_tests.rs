@@ -122,7 +122,7 @@ fn write_sources(fs: &ModelFs, log: &[Entry]) -> (PathBuf, StateMachine) {
     (backup, map)
 }
 
-/// Damages a random file of `/map` that holds data. Returns whether only one byte has changed.
+/// Damages a random file of `/map` that holds data. Returns whether it has spared the log.
 fn damage(fs: &ModelFs, random: &mut SplitMix64) -> bool {
     let is_data = |path: &PathBuf| {
         ["table-", "/map/snap-", "0001.wal"].iter().any(|part| path.to_string_lossy().contains(part))
@@ -144,11 +144,11 @@ fn damage(fs: &ModelFs, random: &mut SplitMix64) -> bool {
         6 => bytes.truncate(at),
         _ => {
             fs.delete(path);
-            return false;
+            return true;
         }
     }
     fs.put(path, bytes);
-    kind <= 2
+    !is_log
 }
 
 /// Returns the key's value and TTL. No read sees an expired key whose removal lags.
@@ -180,7 +180,7 @@ fn after_any_damage_each_key_is_right_or_reported_and_each_exported_pair_is_righ
 
         for round in 0..24 {
             let fs = sound.fork_after_process_kill();
-            let is_one_byte = damage(&fs, random);
+            let is_log_intact = damage(&fs, random);
             let sources = [PathBuf::from("/map"), backup.clone()];
             let found = match read_sources_on(fs, &sources[..1 + round % 2]) {
                 // These sources have no leaderships, so nothing proves that they are of one history.
@@ -192,7 +192,7 @@ fn after_any_damage_each_key_is_right_or_reported_and_each_exported_pair_is_righ
                 found => found.unwrap_or_else(|error| panic!("seed {seed}, round {round}: {error}")),
             };
             assert!(
-                found.index() == LAST && !(is_one_byte && found.0.missing.is_some()),
+                found.index() == LAST && !(is_log_intact && found.0.missing.is_some()),
                 "seed {seed}, round {round}"
             );
 
@@ -233,25 +233,25 @@ fn a_key_that_is_reused_after_it_has_expired_stays_certain_beside_a_doubtful_one
     let mut map = StateMachine::new(Limits::default());
     map.apply(Position::new(1, 1), Proposal { at: LogTime(0), request: Request::Open { owner } }).unwrap();
 
+    map.apply(Position::new(2, 1), Proposal { at: LogTime(0), request: Request::Open { owner } }).unwrap();
+
+    // The first write is of a session that began before the damage.
     let writes = [
-        Transaction::new().put("mended", "x"),
+        Transaction::new().put("doubtful", "x"),
         Transaction::new().put_for("token", "first", Duration::from_millis(5)),
         Transaction::new().when(Condition::absent("token")).put("token", "second"),
     ];
     let mut doubts = doubts::Doubts::default();
-    for (transaction, index) in writes.into_iter().zip(2..) {
-        let id = RequestId { session: SessionId(1), sequence: index, acked_below: 1 };
+    doubts.lose_sessions_through(raftmap_storage::types::Index(1));
+    for (transaction, index) in writes.into_iter().zip(3..) {
+        let id =
+            RequestId { session: SessionId(if index == 3 { 1 } else { 2 }), sequence: index, acked_below: 1 };
         let request = Request::Transact { owner, transact: Transact { id, transaction } };
         doubts
-            .apply(
-                &mut map,
-                Position::new(index, 1),
-                Proposal { at: LogTime(10 * index), request },
-                index == 2,
-            )
+            .apply(&mut map, Position::new(index, 1), Proposal { at: LogTime(10 * index), request })
             .unwrap();
     }
 
     assert_eq!(map.get(b"token").unwrap().unwrap().value, "second");
-    assert_eq!(Vec::from_iter(doubts.losses().map(Result::unwrap)), [Loss::Key("mended".into())]);
+    assert_eq!(Vec::from_iter(doubts.losses().map(Result::unwrap)), [Loss::Key("doubtful".into())]);
 }

@@ -19,7 +19,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::names::FENCED;
+use raftmap_storage::names::{FENCED, SETTINGS_FILE};
 use raftmap_storage::snapshot::{
     SalvagedSnapshotFile, SnapshotError, SnapshotFileHeader, SnapshotFileReader, file_name, parse_file_name,
     read_header_with_fields,
@@ -36,7 +36,7 @@ use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::replica::stop::chain;
 use crate::restore::input::{self, SourceKind};
 use crate::server::io::snapshot::fields::SnapshotFields;
-use crate::server::io::snapshot::load;
+use crate::server::io::snapshot::{load, settings};
 use crate::server::start::state::check_not_restoring;
 
 /// The readable parts of one backup or data directory.
@@ -52,6 +52,8 @@ pub(super) struct OpenedSource<F: Fs> {
     pub(super) damage: Option<String>,
     /// What is left of a damaged snapshot that is newer than `snapshot`.
     pub(super) damaged: Option<DamagedSnapshot>,
+    /// A snapshot of which no pair is left, if the log has later entries.
+    pub(super) destroyed: Option<DamagedSnapshot>,
     /// The reason why a node would refuse to start from this source as a stale copy, if it would. The content is still
     /// intact.
     pub(super) outdated: Option<String>,
@@ -98,6 +100,7 @@ impl<F: Fs> OpenedSource<F> {
             log: None,
             damage: None,
             damaged: None,
+            destroyed: None,
             outdated: None,
         })
     }
@@ -123,11 +126,17 @@ impl<F: Fs> OpenedSource<F> {
             let log = log.map_err(unreadable)?;
             let mut files = log.snapshots().map_err(unreadable)?;
 
-            // The leader of another history may have left a snapshot with a node that then fenced itself. An intact log
-            // shows which snapshot is the node's own.
-            if log.damage().is_none() && fs.open(&path.join(FENCED), false).is_ok() {
-                let own = log.recorded_snapshot().map(|position| path.join(file_name(position)));
-                files.retain(|file| Some(file) == own.as_ref());
+            // The leader of another history may have left a snapshot with a node that then fenced itself. The log shows
+            // which snapshot is the node's own. If damage has cost that record, the copy of the settings does.
+            if fs.open(&path.join(FENCED), false).is_ok() {
+                let copied = settings::read_copy(fs, path).map(|(copy, _)| copy.header().position);
+                let own =
+                    log.recorded_snapshot().into_iter().chain(copied.filter(|_| log.damage().is_some()));
+                let own = Vec::from_iter(own.map(|position| path.join(file_name(position))));
+                let has_all_entries = own.is_empty() && log.place(Index(1)).is_some();
+                if log.damage().is_none() || has_all_entries || own.iter().any(|file| files.contains(file)) {
+                    files.retain(|file| own.contains(file));
+                }
             }
             (Some(log), files)
         };
@@ -136,8 +145,16 @@ impl<F: Fs> OpenedSource<F> {
         let outdated = raftmap_storage::forgot::read_stale_marker_reason(fs, path).ok().flatten();
         let damage = log.as_ref().and_then(SalvagedLog::damage).map(ToString::to_string);
         let headers = files.iter().filter_map(|file| SnapshotHeader::read(fs, file.clone())).collect();
-        let mut source =
-            Self { path: path.into(), snapshot: None, headers, log, damage, damaged: None, outdated };
+        let mut source = Self {
+            path: path.into(),
+            snapshot: None,
+            headers,
+            log,
+            damage,
+            damaged: None,
+            destroyed: None,
+            outdated,
+        };
         source.open_newest_snapshot(fs, &files, reading)?;
         Ok(source)
     }
@@ -239,7 +256,7 @@ impl<F: Fs> OpenedSource<F> {
         Ok(None)
     }
 
-    /// Keeps what is left of the snapshot at `position`, if the source is a directory with any pair of it. `file` is
+    /// Keeps what is left of the snapshot at `position`, if the source is a directory. `file` is
     /// `None` if the snapshot file is damaged or missing.
     fn keep_damaged_snapshot(
         &mut self,
@@ -257,8 +274,29 @@ impl<F: Fs> OpenedSource<F> {
         };
         let content = damaged_file.map_or(Ok(None), |file| DamagedContent::survey(file, position.index.0))?;
 
-        if !tables.is_empty() || content.is_some() {
-            self.damaged = Some(DamagedSnapshot { position, file, content, tables });
+        // The copy of the settings stands in for the header. A copy from before the first snapshot has only the limits.
+        let copy = settings::read_copy(fs, &self.path)
+            .filter(|(copy, _)| copy.header().position.index <= position.index);
+        if let Some((copy, _)) = &copy
+            && copy.header().position != Position::ZERO
+            && self.headers.iter().all(|header| header.position.index < copy.header().position.index)
+        {
+            let header = SnapshotHeader::new(
+                self.path.join(SETTINGS_FILE),
+                copy.header(),
+                copy.roster(),
+                copy.fields(),
+            );
+            self.headers.splice(..0, header);
+        }
+
+        let has_pairs = !tables.is_empty() || content.is_some();
+        let snapshot =
+            DamagedSnapshot { position, file, content, tables, copied_head: copy.map(|(_, head)| head) };
+        if has_pairs {
+            self.damaged = Some(snapshot);
+        } else if self.last_entry_position().index > position.index {
+            self.destroyed.get_or_insert(snapshot);
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use super::source::{OpenedSource, up_to_date_rank};
 use crate::kv::{Limits, LogTime, StateMachine};
 use crate::raft::membership::configuration::Configuration;
 use crate::server::io::snapshot::fields::SnapshotFields;
-use crate::server::io::snapshot::load;
+use crate::server::io::snapshot::{load, settings};
 
 /// The state from which the replay starts. The fields mean the same as in `RecoveredState`.
 pub(super) struct StartingState {
@@ -87,7 +87,7 @@ pub(super) fn starting_state_for_replay<F: Fs>(
 }
 
 /// Returns an empty map to start from, if the only source is a log that has lost its first entries. It must never have had
-/// a snapshot, nor met another node. The map's limits are lost with those entries.
+/// a snapshot, nor met another node. Without those entries, only the copy of the settings has the map's limits.
 pub(super) fn start_without_first_entries<F: Fs>(
     fs: &F,
     opened: &[&mut OpenedSource<F>],
@@ -98,11 +98,12 @@ pub(super) fn start_without_first_entries<F: Fs>(
     let has_met_peer = fs.open(&source.path.join(PEERS), false).is_ok();
     let identity = log.identity().filter(|_| !has_met_peer && log.last(Index(u64::MAX)) != Position::ZERO)?;
 
+    let limits = settings::read_copy(fs, &source.path).map_or(Limits::WIDEST, |(_, head)| *head.limits());
     let alone = Configuration::from_bootstrap_voters(&[identity.node].into());
     Some(StartingState {
         cluster: identity.cluster,
         configuration: alone,
-        map: StateMachine::in_place_of_snapshot(Limits::WIDEST, Position::ZERO, LogTime(0)),
+        map: StateMachine::in_place_of_snapshot(limits, Position::ZERO, LogTime(0)),
         clock_offset_ms: None,
         in_file: None,
         doubts: Doubts::default(),

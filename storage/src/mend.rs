@@ -4,7 +4,7 @@
 //! and on how many bytes follow it. Running that difference backwards through the CRC finds both.
 //!
 //! Wider damage passes for one wrong byte with a chance of 255 in 2^32 for each covered byte. So a fix is only a
-//! candidate. The caller confirms it by another checksum, or reports what it has read as doubtful. No file is changed,
+//! candidate. The caller confirms it by another checksum. No file is changed,
 //! and a running node never uses this.
 
 use std::io;

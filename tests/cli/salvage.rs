@@ -31,6 +31,8 @@ fn a_private_map_is_restored_without_an_id_and_its_uncertain_keys_are_named() {
         "{losses:?}"
     );
     let done = run("restore --from map --dir saved --accept-lost-writes").expect_code(0);
+    let report = run("restore --from map --dir other").expect_code(2);
+    assert!(report.stdout_text().contains("to be restored: what is left up to"), "{report:?}");
     assert!(done.stderr.contains("the key \"key/0082\" may be outdated"), "{done:?}");
     assert!(value_in("saved", "key/0082").is_some() && value_in("saved", "new").is_some());
 

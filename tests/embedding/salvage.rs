@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 
 use raftmap::blocking::Map;
 use raftmap::restore::{self, AcceptLostWrites, Loss};
+use raftmap::settings::Limits;
 use raftmap::storage::random::SplitMix64;
-use raftmap::{Keys, OpenOptions};
+use raftmap::{Keys, NodeConfig, OpenOptions};
 use support::RottingMap;
 
 fn overwrite(file: &Path, offset: u64) {
@@ -89,10 +90,60 @@ fn a_destroyed_log_entry_costs_only_its_own_write() {
         Some((file, at as u64))
     };
     let (segment, at) = map.files("seg-").into_iter().find_map(holds_entry).unwrap();
-    overwrite(&segment, at - 2);
 
-    let (right, losses) = restore_and_compare(&map, &[&map.dir]);
-    assert!(right == map.pairs.len() - 1 && matches!(losses[..], [Loss::Entry(_)]), "{right}: {losses:?}");
+    // Nothing could confirm the correction of one wrong byte, so that costs as much as wider damage.
+    let harms: [&dyn Fn(); 2] = [&|| RottingMap::flip(&segment, at, 1), &|| overwrite(&segment, at - 2)];
+    for harm in harms {
+        harm();
+        let (right, losses) = restore_and_compare(&map, &[&map.dir]);
+        assert!(
+            right == map.pairs.len() - 1 && matches!(losses[..], [Loss::Entry(_)]),
+            "{right}: {losses:?}"
+        );
+    }
+}
+
+#[test]
+fn a_map_opens_and_loses_nothing_without_the_last_page_of_each_table() {
+    let map = RottingMap::create();
+    for table in map.files("table-") {
+        let file = fs::OpenOptions::new().write(true).open(&table).unwrap();
+        file.write_all_at(&[0; 4_096], length(&table) - 4_096).unwrap();
+    }
+    assert_eq!(restore_and_compare(&map, &[&map.dir]), (map.pairs.len(), Vec::new()));
+
+    let open = Map::open(&map.dir).unwrap();
+    assert!(open.range(Keys::all()).map(Result::unwrap).eq(map.pairs.values().cloned()));
+    open.put("later", "takes writes").unwrap();
+}
+
+#[test]
+fn a_map_without_any_pair_of_its_snapshot_keeps_its_settings_and_its_later_writes() {
+    let home = tempfile::tempdir().unwrap();
+    let [dir, new] = ["map", "new"].map(|name| home.path().join(name));
+    let limits = Limits { key_bytes: 100, ..Limits::default() };
+    let config = |dir: &Path| NodeConfig { limits, ..NodeConfig::new(1, dir, support::free_address()) };
+    let map = Map::start(config(&dir)).unwrap();
+    map.init_cluster(std::time::Duration::from_secs(60)).unwrap();
+    map.put("earlier", "lost").unwrap();
+    map.set_quota(Some(5 << 20)).unwrap();
+    map.compact().unwrap();
+    map.put("later", "kept").unwrap();
+    map.close().unwrap();
+
+    let mut files = fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path());
+    let snapshot = files.find(|file| file.extension().is_some_and(|extension| extension == "snap")).unwrap();
+    fs::write(snapshot, [0; 512]).unwrap();
+
+    let found = restore::look(&[dir]).unwrap();
+    let losses = Vec::from_iter(found.losses().map(Result::unwrap));
+    assert!(RottingMap::names(&losses, &"earlier".into(), false), "{losses:?}");
+    assert!(found.sources()[0].damage.as_ref().is_some_and(|damage| !damage.contains("limits")));
+    found.restore_alone(&new, AcceptLostWrites).unwrap();
+
+    let saved = Map::open(&new).unwrap();
+    assert_eq!(saved.get("later").unwrap().unwrap().value, "kept");
+    assert_eq!((saved.limits().unwrap(), saved.quota().unwrap().set), (limits, Some(5 << 20)));
 }
 
 #[test]

@@ -307,7 +307,8 @@ fn chown_restored_directory(owner: &ChownTargetUser, dir: &Path) {
 /// Formats the report of a dry run: a line for each source, the warnings, and what would be restored.
 fn restore_dry_run_text(found: &Found) -> String {
     let id = format!("cluster id of the sources: {}", cluster_id_text(found.cluster_id()));
-    let all = format!("to be restored: everything up to entry {}, {} pairs", found.index(), found.pairs());
+    let extent = if found.missing().is_some() { "what is left" } else { "everything" };
+    let all = format!("to be restored: {extent} up to entry {}, {} pairs", found.index(), found.pairs());
     let lines: Vec<String> = found
         .sources()
         .iter()

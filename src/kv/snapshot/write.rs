@@ -74,6 +74,11 @@ impl SnapshotImage {
         self.machine.tables()
     }
 
+    /// Returns an empty map with the image's limits, position and log time.
+    pub(crate) fn head(&self) -> StateMachine {
+        StateMachine::in_place_of_snapshot(self.machine.limits, self.applied(), self.machine.log_time)
+    }
+
     /// Returns the position of the last entry whose effect the image contains.
     pub fn applied(&self) -> Position {
         self.machine.applied()

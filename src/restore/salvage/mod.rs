@@ -11,8 +11,8 @@
 //! | `items`   | reads a damaged table or an intact map as the items of a layer |
 //! | `content` | does the same for a damaged snapshot file with pairs           |
 //!
-//! If a large map's snapshot file is lost, the log still names its position, and the tables still have all pairs. Only
-//! the sessions and the settings are gone with it.
+//! If a large map's snapshot file is lost, the log still names its position, and the tables still have all pairs. The
+//! settings have a [copy](crate::server::io::snapshot::settings), so only the sessions are gone with it.
 
 mod content;
 mod items;
@@ -144,12 +144,14 @@ fn head_of(damaged: &DamagedSnapshot, older: Option<&StateMachine>) -> Option<St
 
     // The tables must have the TTLs, now that the file is lost.
     let newest = damaged.tables.iter().max_by_key(|table| table.name().through);
-    if damaged.content.is_none() && !migrate::ttls::are_held_by(newest?.format()) {
+    if damaged.content.is_none() && newest.is_some_and(|newest| !migrate::ttls::are_held_by(newest.format()))
+    {
         return None;
     }
 
-    let limits = older.map_or(Limits::WIDEST, |older| *older.limits());
-    let log_time = older.map_or(LogTime(0), StateMachine::log_time);
+    let known = || damaged.copied_head.iter().chain(older);
+    let limits = known().next().map_or(Limits::WIDEST, |map| *map.limits());
+    let log_time = known().map(StateMachine::log_time).max().unwrap_or(LogTime(0));
     Some(StateMachine::in_place_of_snapshot(limits, damaged.position, log_time))
 }
 
@@ -160,9 +162,8 @@ fn settings_at<F: Fs>(
     own: usize,
 ) -> Option<(ClusterId, Configuration, SnapshotFields)> {
     let headers = sources.iter().flat_map(|source| &source.headers);
-    let header = headers
-        .filter(|header| header.position.index <= position.index)
-        .max_by_key(|header| header.position.index);
+    let headers = headers.filter(|header| header.position.index <= position.index);
+    let header = headers.clone().max_by_key(|header| header.position.index);
     let Some(header) = header else {
         let cluster = sources[own].log.as_ref()?.identity()?.cluster;
         let empty = Configuration::from_bootstrap_voters(&BTreeSet::new());
@@ -172,7 +173,11 @@ fn settings_at<F: Fs>(
     // The header of a backup has marks of leases among its revoked keys.
     let mut configuration = header.configuration.clone();
     migrate::lease_marks::remove_from(&mut configuration);
-    Some((header.authority, configuration, header.fields))
+
+    // Only a backup is dated, and it may be older than that header.
+    let dated = headers.filter(|header| header.fields.clock_offset_ms.is_some());
+    let dated = dated.max_by_key(|header| header.position.index).unwrap_or(header);
+    Some((header.authority, configuration, dated.fields))
 }
 
 /// The temporary tables that a salvage writes.

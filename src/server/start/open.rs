@@ -54,6 +54,8 @@ use crate::replica::tables::sizes::TableSizeLimits;
 use crate::server::StartError;
 use crate::server::io::memory;
 use crate::server::io::process::ProcessRegistration;
+use crate::server::io::snapshot::save::SnapshotWriteDestination;
+use crate::server::io::snapshot::settings;
 use crate::server::io::state_files::{self, StateFiles};
 use crate::server::member_note::MemberNote;
 use crate::server::options::NodeOptions;
@@ -317,7 +319,27 @@ impl<F: Fs> NodeOpener<'_, F> {
             RestoredStart::Wait(copy) => recovered.membership.restored = Some(copy),
             RestoredStart::SetAside => return Ok(None),
         }
+        self.copy_settings_unless_copied(&recovered, &loaded);
         self.build_node(recovered, tables, loaded).map(Some)
+    }
+
+    /// Writes the [copy of the settings](settings) if no snapshot of this node has left a readable one. A map without a
+    /// snapshot needs it only for limits of its own.
+    fn copy_settings_unless_copied(&self, recovered: &RecoveredDirectory<F>, loaded: &LoadedSnapshot) {
+        let (fs, dir, log) = (self.fs, &self.options.config.dir, &recovered.log);
+        let has_own_limits = log.last != Position::ZERO && *loaded.map.limits() != Limits::default();
+        let is_needed = (log.snapshot.is_some() || has_own_limits) && !self.options.is_read_only();
+        if !is_needed || settings::read_copy(fs, dir).is_some() {
+            return;
+        }
+
+        let guard = recovered.wal.guard();
+        let target = SnapshotWriteDestination { fs, dir, cluster: self.cluster, guard: Some(&guard) };
+        if let Err(error) =
+            settings::write_copy(&target, &loaded.configuration, &loaded.map.snapshot_image().head())
+        {
+            tracing::warn!(%error, "the map's settings have no second copy; check the disk");
+        }
     }
 
     /// Refuses a node that is *fenced*: an earlier run found its log in conflict with the cluster's, and left a file

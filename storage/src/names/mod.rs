@@ -51,9 +51,12 @@ pub const LEADERSHIPS_FILE: &str = "RAFTMAP-LEADERS";
 pub const CHANGED_KEYS_FILE: &str = "RAFTMAP-CHANGED";
 /// The file that records the progress of the scrub, which reads the tables in the background to find damage.
 pub const SCRUB_PROGRESS_FILE: &str = "SCRUB";
+/// The file with a second copy of the map's settings, which only a salvage reads.
+#[doc(hidden)]
+pub const SETTINGS_FILE: &str = "RAFTMAP-SETTINGS";
 
 /// The names of all state files.
-pub(crate) const NODE_STATE_FILE_NAMES: [&str; 13] = [
+pub(crate) const NODE_STATE_FILE_NAMES: [&str; 14] = [
     CHANGED_KEYS_FILE,
     LOG_CLOCK_FILE,
     CLUSTER,
@@ -65,6 +68,7 @@ pub(crate) const NODE_STATE_FILE_NAMES: [&str; 13] = [
     RESTORE_LINEAGE_FILE,
     PEERS,
     SCRUB_PROGRESS_FILE,
+    SETTINGS_FILE,
     WITNESS_FILE,
     LEADERSHIPS_FILE,
 ];

@@ -53,8 +53,6 @@ const KIND_SEAL: u8 = 7;
 const HEADER_CRC_OFFSET: usize = 36;
 /// The offset of `payload_crc` in a frame header.
 const PAYLOAD_CRC_OFFSET: usize = 32;
-/// The longest payload that is mended, in bytes. The chance that wider damage passes for one byte grows with the length.
-const MENDED_PAYLOAD_BYTES_MAX: usize = 256 << 10;
 /// The size in bytes of the blocks in which a scan skips the zeros that fill the unused part of a segment.
 pub(crate) const ZERO_BLOCK_BYTES: usize = 256;
 
@@ -383,7 +381,8 @@ pub(crate) fn is_later_frame(seed: &ChecksumSeed, file: &[u8], offset: u64) -> b
     }
 }
 
-/// Returns the changes of one byte that may make the frame at `offset` valid, if it is damaged.
+/// Returns the changes of one byte that may make the frame at `offset` valid, if its header or its padding is
+/// damaged. The payload's checksum confirms such a change. Nothing could confirm a change of the payload itself.
 pub(crate) fn possible_fixes(seed: &ChecksumSeed, file: &[u8], offset: u64) -> Vec<ByteFix> {
     let rest = bytes_from(file, offset);
     let (Some(header), FrameReadResult::Bad { .. }) = (rest.first_chunk(), read_frame(seed, rest, offset))
@@ -398,17 +397,10 @@ pub(crate) fn possible_fixes(seed: &ChecksumSeed, file: &[u8], offset: u64) -> V
     };
 
     let padded = rest.get(FRAME_HEADER_BYTES..frame_len_in_header(header)).unwrap_or_default();
-    let Some((payload, padding)) = padded.split_at_checked(fields.payload_len) else { return Vec::new() };
-    let payload_at = offset + FRAME_HEADER_BYTES as u64;
-    let padding_at = payload_at + payload.len() as u64;
-
+    let padding = padded.get(fields.payload_len..).unwrap_or_default();
+    let padding_at = offset + (FRAME_HEADER_BYTES + fields.payload_len) as u64;
     let in_padding = (padding_at..).zip(padding).map(|(offset, &mask)| ByteFix { offset, mask });
-    let mut fixes = Vec::from_iter(in_padding.filter(|fix| fix.mask != 0));
-    if payload.len() <= MENDED_PAYLOAD_BYTES_MAX {
-        let difference = payload_crc(fields.position, payload) ^ fields.payload_crc;
-        fixes.extend(ByteFix::in_covered(payload_at..padding_at, difference));
-    }
-    fixes
+    in_padding.filter(|fix| fix.mask != 0).collect()
 }
 
 /// Returns the frame length that `header` claims, without verifying the header.

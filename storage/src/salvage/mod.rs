@@ -10,8 +10,8 @@
 //! runs, that is unknown. For example, if entries 1 to 5 and 9 to 12 survive, the gap may have truncated the log to 3,
 //! and entry 9 would then follow a different entry 5.
 //!
-//! A single wrong byte leaves no gap, because it is [mended](crate::mend). Only its own checksum vouches for a mended
-//! payload, so such an entry is kept apart from the intact ones: see [`SalvagedLog::mended_entry`].
+//! A single wrong byte in a frame's header leaves no gap, because it is [mended](crate::mend). One in a payload costs that
+//! frame.
 //!
 //! The scan records only where each entry is. [`SalvagedLog::entry`] reads a payload on demand.
 //!
@@ -117,8 +117,6 @@ struct WrittenEntry {
     run: ContiguousLogRun,
     /// The LSN of the entry's frame, or `None` if the entry cannot be read.
     at: Option<Lsn>,
-    /// Whether a byte of the entry's payload was mended.
-    is_mended: bool,
 }
 
 /// Scans the log in `dir` for everything that is still readable.
@@ -263,18 +261,7 @@ impl<F: Fs> SalvagedLog<F> {
 
     /// Reads the entry that spans `index`. Returns `None` if the entry is unknown or is not intact.
     pub fn entry(&mut self, index: Index) -> Option<Entry> {
-        let at = self.entries.get(&index).filter(|written| !written.is_mended)?.at?;
-        self.read_entry(index, at)
-    }
-
-    /// Reads the entry that spans `index`, if one byte of its payload was mended. The result is wrong in the unlikely
-    /// case that the damage was wider.
-    pub fn mended_entry(&mut self, index: Index) -> Option<Entry> {
-        let at = self.entries.get(&index).filter(|written| written.is_mended)?.at?;
-        self.read_entry(index, at)
-    }
-
-    fn read_entry(&mut self, index: Index, at: Lsn) -> Option<Entry> {
+        let at = self.entries.get(&index)?.at?;
         let segment = self.cached_segment(at.segment_id())?;
         match record::read_frame_at(&segment.seed, &segment.bytes, at.offset()) {
             FrameReadResult::Valid(frame)
@@ -324,9 +311,10 @@ impl<F: Fs> SalvagedLog<F> {
             }
 
             let is_frame_due = follows_frame || offset == SEGMENT_HEADER_LEN;
-            let fix =
-                (is_frame_due && self.damage.is_some()).then(|| mend_frame(seed, bytes, offset)).flatten();
-            if let Some(fix) = fix {
+            if is_frame_due
+                && self.damage.is_some()
+                && let Some(fix) = mend_frame(seed, bytes, offset)
+            {
                 self.fixes.entry(id).or_default().push(fix);
             }
 
@@ -335,22 +323,14 @@ impl<F: Fs> SalvagedLog<F> {
             offset += match record::read_frame_at(seed, bytes, offset) {
                 FrameReadResult::Valid(frame) => {
                     self.advance_over_frame(id.at(offset), frame.len(), frame.record().ok());
-                    let payload_at = offset + record::FRAME_HEADER_BYTES as u64;
-                    let payload = payload_at..payload_at + frame.payload.len() as u64;
-                    let is_mended = fix.is_some_and(|fix| payload.contains(&fix.offset));
-                    self.record_frame(id.at(offset), &frame, is_mended, keep);
+                    self.record_frame(id.at(offset), &frame, keep);
                     frame.len()
                 }
                 // Only the payload is damaged. The header is intact, so the entry's position and length are reliable.
                 FrameReadResult::Bad { kind: Some(record::KIND_ENTRY), position: Some(position), .. } => {
                     let len = record::frame_len_in_header(rest) as u64;
                     self.advance_over_frame(id.at(offset), len, None);
-                    self.record_entry_replacing_suffix(
-                        position,
-                        record::extra_indexes_in_header(rest),
-                        None,
-                        false,
-                    );
+                    self.record_entry_replacing_suffix(position, record::extra_indexes_in_header(rest), None);
                     len
                 }
                 // The unused part of a segment is zeros: skip them in blocks.
@@ -387,7 +367,7 @@ impl<F: Fs> SalvagedLog<F> {
     }
 
     /// Applies the valid frame at `at` to the salvaged state.
-    fn record_frame(&mut self, at: Lsn, frame: &WalFrame<'_>, is_mended: bool, keep: u8) {
+    fn record_frame(&mut self, at: Lsn, frame: &WalFrame<'_>, keep: u8) {
         match frame.record() {
             Ok(WalRecord::Open(open)) => {
                 self.term = self.term.max(open.hard_state.term);
@@ -414,8 +394,8 @@ impl<F: Fs> SalvagedLog<F> {
             Ok(WalRecord::HardState(hard_state)) => self.term = self.term.max(hard_state.term),
             Ok(WalRecord::Truncate(to)) => self.truncate(to.index),
             Ok(WalRecord::Entry { position, extra_indexes, payload, .. }) => {
-                self.record_entry_replacing_suffix(position, extra_indexes, Some(at), is_mended);
-                if payload.first() == Some(&keep) && !is_mended {
+                self.record_entry_replacing_suffix(position, extra_indexes, Some(at));
+                if payload.first() == Some(&keep) {
                     self.kept.push(entry_from_frame(frame));
                 }
             }
@@ -436,18 +416,12 @@ impl<F: Fs> SalvagedLog<F> {
     /// `position`, and the `extra_indexes` before it.
     ///
     /// The entry replaces all entries from its first index on, because the TRUNCATE frame before it may be lost.
-    fn record_entry_replacing_suffix(
-        &mut self,
-        position: Position,
-        extra_indexes: u8,
-        at: Option<Lsn>,
-        is_mended: bool,
-    ) {
+    fn record_entry_replacing_suffix(&mut self, position: Position, extra_indexes: u8, at: Option<Lsn>) {
         let indexes = record::indexes_of_entry(position, extra_indexes);
         self.truncate(Index(*indexes.start()).prev());
         self.term = self.term.max(position.term);
 
-        let written = WrittenEntry { term: position.term, run: self.run, at, is_mended };
+        let written = WrittenEntry { term: position.term, run: self.run, at };
         self.entries.extend(indexes.map(|index| (Index(index), written)));
 
         self.has_lost_end = false;
@@ -461,7 +435,7 @@ impl<F: Fs> SalvagedLog<F> {
         }
 
         // An entry that is already known with this term may be readable, and stays.
-        let unreadable = WrittenEntry { term: position.term, run: self.run, at: None, is_mended: false };
+        let unreadable = WrittenEntry { term: position.term, run: self.run, at: None };
         let known = self.entries.entry(position.index).or_insert(unreadable);
         if known.term != position.term {
             *known = unreadable;

@@ -67,7 +67,7 @@ fn salvage_reads_an_intact_log_to_its_end() {
     assert!(matches!(salvage(fs, Path::new(DIR), 0), Err(OpenError::InUse { .. })));
 }
 
-/// One damaged byte is mended, and two lose only a few entries. An overwritten entry is not returned in place of its lost
+/// One damaged byte loses at most its entry, and two lose only a few. An overwritten entry is not returned in place of its lost
 /// replacement.
 #[test]
 fn salvage_loses_only_the_entries_near_a_flipped_bit() {
@@ -90,9 +90,7 @@ fn salvage_loses_only_the_entries_near_a_flipped_bit() {
                 None => false,
             });
             let whole = whole.count();
-            let mended =
-                (11..=100).filter(|index| found.mended_entry(Index(*index)) == Some(entry_at(*index)));
-            assert!(bytes > 1 || whole + mended.count() == 90, "{path:?} at {byte}");
+            assert!(bytes > 1 || whole >= 89, "{path:?} at {byte}");
             assert!(whole >= 88, "{whole} are left: {path:?} at {byte}");
         }
     }

@@ -144,6 +144,23 @@ impl<F: Fs> SnapshotFileWriter<F> {
         self.output.publish(id)
     }
 
+    /// Writes the trailer, syncs the file, and renames it to `name`, which must not be that of a snapshot. The directory is
+    /// not synced, so a power cut may bring back the file that had this name before.
+    ///
+    /// # Errors
+    /// As [`SnapshotFileWriter::publish`].
+    #[doc(hidden)]
+    pub fn publish_as(mut self, name: &str) -> Result<(), SnapshotError> {
+        self.output.path.set_file_name(name);
+        self.write_trailer()?;
+        self.output.sync_in_same_directory()?;
+
+        let SnapshotTempFile { fs, temp, path, .. } = self.output;
+        fs.persist(temp, &path)
+            .map(drop)
+            .map_err(|error| SnapshotError::io("rename a temporary file to", &path, error))
+    }
+
     /// Writes the trailer, and opens the file for reading without giving it a name. The file disappears when the last
     /// clone of the reader is dropped.
     ///
@@ -362,16 +379,19 @@ impl<F: Fs> SnapshotTempFile<F> {
         Ok(())
     }
 
+    /// Syncs the file, and checks that the directory was not replaced. The files of another one must be neither overwritten
+    /// nor adopted.
+    fn sync_in_same_directory(&mut self) -> Result<(), SnapshotError> {
+        self.sync()?;
+        let Some(guard) = &self.guard else { return Ok(()) };
+        guard.check_same_directory().map_err(SnapshotError::from_io_failure)
+    }
+
     /// Syncs the file, renames it and syncs the directory, in this order. No other function gives a snapshot its name.
     ///
     /// Returns the id of the file that has the name afterwards: `id`, unless an existing snapshot was kept.
     fn publish(mut self, id: SnapshotId) -> Result<SnapshotId, SnapshotError> {
-        self.sync()?;
-
-        // If the directory was replaced, its files must be neither overwritten nor adopted.
-        if let Some(guard) = &self.guard {
-            guard.check_same_directory().map_err(SnapshotError::from_io_failure)?;
-        }
+        self.sync_in_same_directory()?;
 
         // Two threads may publish a leader's snapshot and this node's own at the same position. The lock keeps one from
         // replacing the other.

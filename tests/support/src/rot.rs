@@ -126,7 +126,7 @@ impl RottingMap {
     }
 
     /// Flips a byte, checks the salvage, and mends the byte. Returns the number of keys that a restore gets wrong, and the
-    /// number that an export leaves out.
+    /// number that an export leaves out. A lost entry of the log puts all older keys in doubt, and is not counted there.
     pub fn cost_of_flip(&self, file: &Path, offset: u64, mask: u8) -> [usize; 2] {
         let case = format!("{} at {offset}, mask {mask}", file.display());
         Self::flip(file, offset, mask);
@@ -136,12 +136,14 @@ impl RottingMap {
         let pairs = Self::pairs_of(&found);
         let losses = Vec::from_iter(found.losses().map(Result::unwrap));
         assert_eq!(found.missing().is_some(), !losses.is_empty(), "{case}");
+        let has_lost_entry = matches!(losses[..], [Loss::Entry(_), ..]);
+        assert!(!has_lost_entry || file.extension().is_some_and(|extension| extension == "wal"), "{case}");
         let revived = pairs.keys().filter(|key| !self.pairs.contains_key(*key));
         let wrong = Vec::from_iter(
             self.pairs.keys().filter(|key| pairs.get(*key) != self.pairs.get(*key)).chain(revived),
         );
         for key in &wrong {
-            let is_named = Self::names(&losses, key, pairs.contains_key(*key));
+            let is_named = has_lost_entry || Self::names(&losses, key, pairs.contains_key(*key));
             assert!(is_named, "{case}: {key:?} is wrong, and not among {losses:?}");
         }
         let bytes: usize =
@@ -164,7 +166,8 @@ impl RottingMap {
         };
         found.for_each(b"", check).unwrap().unwrap();
 
-        assert!(exported + LEFT_OUT_MAX >= self.pairs.len(), "{case}: {exported} pairs are exported");
+        let left_out = if has_lost_entry { 0 } else { self.pairs.len() - exported };
+        assert!(left_out <= LEFT_OUT_MAX, "{case}: {exported} pairs are exported");
         for key in &self.expiring {
             let key = Bytes::from(key.clone());
             assert!(
@@ -174,6 +177,6 @@ impl RottingMap {
         }
 
         Self::flip(file, offset, mask);
-        [wrong.len(), self.pairs.len() - exported]
+        [wrong.len(), left_out]
     }
 }

@@ -70,7 +70,7 @@ fn an_idle_node_unlinks_the_tables_that_a_sweep_has_left() {
         cluster.run_ticks_and_jobs(10);
         assert_eq!(
             (cluster.replica(0).map().tables().len(), cluster.disks[0].0.files().len()),
-            (1, 5),
+            (1, 6),
             "{on:?}"
         );
         cluster.disks[0].0.heal();

@@ -39,5 +39,6 @@ pub mod load;
 pub mod receive;
 pub mod save;
 pub(crate) mod send;
+pub(crate) mod settings;
 pub mod stream;
 pub mod tables;

@@ -19,7 +19,7 @@ use raftmap_storage::table::{Table, TableDir};
 use raftmap_storage::types::{ClusterId, Position, SnapshotId};
 
 use super::fields::SnapshotFields;
-use super::tables;
+use super::{settings, tables};
 use crate::kv::{FlushKind, SnapshotImage};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::replica::machine::ReplicaInput;
@@ -38,6 +38,29 @@ pub struct SnapshotWriteDestination<'a, F: Fs> {
     /// The lock on the data directory. If given, the snapshot is published only while `dir` is still the locked
     /// directory.
     pub guard: Option<&'a DirGuard<F>>,
+}
+
+impl<F: Fs> SnapshotWriteDestination<'_, F> {
+    /// Starts a file with the header of the snapshot at `position`.
+    pub(super) fn begin_file(
+        &self,
+        position: Position,
+        configuration: &Configuration,
+    ) -> Result<SnapshotFileWriter<F>, SnapshotError> {
+        let Self { fs, dir, cluster, guard } = *self;
+        let header = SnapshotFileHeader { position, cluster, membership: configuration.membership() };
+        let bytes = encode_configuration(configuration).map_err(|_| SnapshotError::Unsupported {
+            path: dir.join(file_name(position)),
+            what: "a configuration that cannot be written",
+        })?;
+
+        let fields = SnapshotFields::default().encode();
+        let writer = SnapshotFileWriter::with_fields(fs.clone(), dir, header, &bytes, &fields)?;
+        Ok(match guard {
+            Some(guard) => writer.guarded(guard.clone()),
+            None => writer,
+        })
+    }
 }
 
 /// Writes and publishes a snapshot with all pairs of `image`. The other parameters are as in
@@ -75,6 +98,7 @@ pub fn run_snapshot_job<F: Fs>(
     mut report: impl FnMut(ReplicaInput),
 ) {
     let position = image.applied();
+    let head = image.head();
     let flushed = image.own_frozen_tree().map(|frozen| match image.flush_kind() {
         FlushKind::Changes { spare_bytes } => {
             let _kept_free = tables.set_aside(spare_bytes)?;
@@ -87,8 +111,7 @@ pub fn run_snapshot_job<F: Fs>(
     });
     let inputs: Vec<_> = image.tables().iter().map(Table::name).collect();
 
-    let fs = target.fs;
-    let dir = target.dir;
+    let SnapshotWriteDestination { fs, dir, .. } = target;
 
     // Turning the image into chunks releases what the file does not need, before the replica hears of the table.
     let has_tables = image.has_tables();
@@ -108,11 +131,14 @@ pub fn run_snapshot_job<F: Fs>(
         None => {}
     }
 
-    let mut result = write_chunks(target, position, configuration, chunks, wrote);
+    let mut result =
+        write_chunks(SnapshotWriteDestination { ..target }, position, configuration, chunks, wrote);
     if !has_tables {
         result = result.and_then(|id| check_file_has_pairs(fs, dir, id));
     }
-    report(written_input(result));
+    report(written_input(
+        result.and_then(|id| settings::write_copy(&target, configuration, &head).map(|()| id)),
+    ));
 }
 
 /// Returns `id` if that snapshot file has all pairs, as a map without tables needs.
@@ -130,29 +156,13 @@ fn check_file_has_pairs<F: Fs>(fs: &F, dir: &Path, id: SnapshotId) -> Result<Sna
 /// Writes and publishes a snapshot file whose content is `chunks`, which must be the map at `position`. Calls `wrote`
 /// with the length of each chunk.
 pub(crate) fn write_chunks<F: Fs>(
-    SnapshotWriteDestination { fs, dir, cluster, guard }: SnapshotWriteDestination<'_, F>,
+    target: SnapshotWriteDestination<'_, F>,
     position: Position,
     configuration: &Configuration,
     chunks: impl Iterator<Item = Result<impl AsRef<[u8]>, impl Into<SnapshotError>>>,
     mut wrote: impl FnMut(usize),
 ) -> Result<SnapshotId, SnapshotError> {
-    let header = SnapshotFileHeader { position, cluster, membership: configuration.membership() };
-    let bytes = encode_configuration(configuration).map_err(|_| SnapshotError::Unsupported {
-        path: dir.join(file_name(position)),
-        what: "a configuration that cannot be written",
-    })?;
-
-    let mut writer = SnapshotFileWriter::with_fields(
-        fs.clone(),
-        dir,
-        header,
-        &bytes,
-        &SnapshotFields::default().encode(),
-    )?;
-    if let Some(guard) = guard {
-        writer = writer.guarded(guard.clone());
-    }
-
+    let mut writer = target.begin_file(position, configuration)?;
     for chunk in chunks {
         let chunk = chunk.map_err(Into::into)?;
         writer.write(chunk.as_ref())?;
