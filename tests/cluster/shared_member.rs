@@ -225,6 +225,7 @@ fn a_directory_that_another_node_holds_is_refused() {
 
     let other_id = at_first_directory(2, deployment.secret());
     assert!(matches!(other_id, StartError::Storage(OpenError::WrongIdentity { .. })), "{other_id:?}");
+    assert!(other_id.to_string().contains("a process that runs in this one with a wrong id"), "{other_id}");
     let stranger = Deployment::with_secret(1);
     let other_secret = at_first_directory(1, stranger.secret());
     assert!(matches!(other_secret, StartError::OtherCluster { .. }), "{other_secret:?}");

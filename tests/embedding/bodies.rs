@@ -6,6 +6,8 @@ use support::{DEADLINE, Nodes};
 
 use crate::handles::HOUR;
 
+type Call<'a> = &'a dyn Fn(&Map) -> Result<(), Error>;
+
 #[test]
 fn a_blocking_body_can_neither_read_nor_write_through_any_handle_of_its_map() {
     let dir = tempfile::tempdir().unwrap();
@@ -14,7 +16,7 @@ fn a_blocking_body_can_neither_read_nor_write_through_any_handle_of_its_map() {
     host.put("key", "1").unwrap();
     let (lease, mirror) = (guest.lease(HOUR).unwrap(), guest.mirror(Keys::all()).unwrap());
 
-    let calls: [&dyn Fn(&Map) -> Result<(), Error>; _] = [
+    let calls: [Call<'_>; _] = [
         &|map| map.get("key").map(drop),
         &|map| map.within("k").get("ey").map(drop),
         &|map| map.get_many(["key"]).map(drop),

@@ -30,6 +30,7 @@ pub struct TableJobs {
     hanging: Vec<u64>,
 }
 
+#[expect(clippy::large_enum_variant, reason = "a node has only a few jobs")]
 enum JobStage {
     Started(BackgroundJob),
     Done(ReplicaInput),
