@@ -97,8 +97,16 @@ async fn init_refuses_a_duplicate_advertised_address_and_the_nodes_report_that_t
 async fn init_refuses_a_member_list_that_omits_another_waiting_node() {
     let (dir, members) = (tempfile::tempdir().unwrap(), free_member_list(2));
     let _two = start(dir.path(), 2, &members).await;
-    let beside_silence = init(&members[1..], Duration::from_secs(3)).await;
-    assert!(matches!(beside_silence, Err(InitError::NotReady(_))), "{beside_silence:?}");
+    let (options, has_waited) = (ConnectOptions::default(), tokio::sync::Notify::new());
+    let progress = |why: &str| {
+        if why.contains("nobody answers at") {
+            has_waited.notify_one();
+        }
+    };
+    tokio::select! {
+        ended = admin::init_with_progress(&members[1..], &options, DEADLINE, progress) => panic!("{ended:?}"),
+        () = has_waited.notified() => {}
+    }
 
     let _one = start(dir.path(), 1, &members).await;
     let refusal = init(&members[1..], DEADLINE).await.unwrap_err().to_string();
