@@ -16,8 +16,9 @@ use raftmap_storage::table::TableRecord;
 use super::image::cluster_id_in;
 use super::{Backup, BackupError};
 use crate::kv::{Page, Scan, SnapshotDecodeError, SnapshotDecoder, SnapshotWithoutPairs, StateMachine};
+use crate::migrate::backup_age;
 use crate::raft::membership::configuration::Configuration;
-use crate::replica::wall_clock::time_since;
+use crate::replica::machine::time::anchors;
 use crate::restore::input;
 use crate::restore::progress::{Progress, ProgressReporter, Step};
 use crate::server::io::snapshot::fields::SnapshotFields;
@@ -134,7 +135,9 @@ impl VerifiedBackup {
         now_ms: u64,
         mut visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), E>,
     ) -> Result<Result<(), E>, BackupError> {
-        let age = time_since(self.outline.to_map().log_time(), self.fields.clock_offset_ms, now_ms);
+        let mut map = self.outline.to_map();
+        backup_age::date(&mut map, self.fields.clock_offset_ms, std::iter::empty());
+        let age = anchors::age(&map, now_ms);
 
         self.visit_pairs(&ProgressReporter::default(), |pair, ttl| match ttl {
             Some(ttl) if ttl <= age => Ok(()),

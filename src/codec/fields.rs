@@ -170,6 +170,7 @@ impl<'de> Deserialize<'de> for Fields {
 }
 
 /// Encodes `value` as tagged fields, in at most `limit` bytes.
+#[cfg(test)]
 pub(crate) fn encode<T: Tagged>(value: &T, limit: usize) -> Result<Vec<u8>, CodecError> {
     super::encode(&value.to_fields()?, limit)
 }

@@ -272,7 +272,19 @@ pub enum Request {
         #[serde(deserialize_with = "codec::deserialize_at_most::<VICTIMS_MAX, _, _>")]
         victims: Vec<Victim>,
     },
+    /// Replace the map's *anchors*, which tie log time to the members' clocks. Only a leader interprets them.
+    Anchor {
+        /// At most [`ANCHORS_BYTES_MAX`] bytes.
+        #[serde(with = "octets")]
+        anchors: Bytes,
+    },
 }
+
+/// The most bytes that a map's anchors take. Those of one member take up to 106.
+pub const ANCHORS_BYTES_MAX: usize = 8 << 10;
+
+/// The most bytes of a proposal with anchors, which the map's limits do not concern.
+const ANCHOR_PROPOSAL_BYTES_MAX: usize = ANCHORS_BYTES_MAX + 16;
 
 impl Request {
     /// Returns the session owner and the request id of a write, a transaction or a cancellation.
@@ -288,6 +300,7 @@ impl Request {
             | Self::ShortTick { .. }
             | Self::EndPrivateLeases { .. }
             | Self::Evict { .. }
+            | Self::Anchor { .. }
             | Self::ConvertJobs => None,
         }
     }
@@ -305,6 +318,7 @@ impl Request {
             | Self::Cancel { .. }
             | Self::EndPrivateLeases { .. }
             | Self::Evict { .. }
+            | Self::Anchor { .. }
             | Self::ConvertJobs => None,
         }
     }
@@ -316,7 +330,12 @@ impl Proposal {
     /// # Errors
     /// [`CodecError::TooLong`] if key and value exceed `limits`; `out` is then unchanged.
     pub fn encode_into(&self, out: &mut Vec<u8>, limits: &Limits) -> Result<(), CodecError> {
-        codec::encode_into(self, out, limits.proposal_bytes())
+        let is_anchor = matches!(self.request, Request::Anchor { .. });
+        codec::encode_into(
+            self,
+            out,
+            if is_anchor { ANCHOR_PROPOSAL_BYTES_MAX } else { limits.proposal_bytes() },
+        )
     }
 
     /// Decodes a proposal. Key and value are copied out of `bytes`.
@@ -324,6 +343,13 @@ impl Proposal {
     /// # Errors
     /// [`CodecError`] if `bytes` are not exactly one proposal, or are longer than `limits` allow.
     pub fn decode(bytes: &[u8], limits: &Limits) -> Result<Self, CodecError> {
+        // Only anchors may exceed the map's limits.
+        if bytes.len() > limits.proposal_bytes()
+            && let Ok(proposal @ Self { request: Request::Anchor { .. }, .. }) =
+                codec::decode(bytes, ANCHOR_PROPOSAL_BYTES_MAX)
+        {
+            return Ok(proposal);
+        }
         codec::decode(bytes, limits.proposal_bytes())
     }
 }

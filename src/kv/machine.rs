@@ -22,6 +22,7 @@
 
 use std::fmt;
 
+use bytes::Bytes;
 use raftmap_storage::table::TableError;
 use raftmap_storage::types::{Index, Position};
 
@@ -78,9 +79,8 @@ pub struct StateMachine {
     pub(super) log_time: LogTime,
     /// The position of the last applied entry.
     pub(super) applied: Position,
-    /// No entry after this index has set a TTL. This is not replicated state: a map that is loaded from a snapshot
-    /// starts with the snapshot's index.
-    pub(super) last_ttl_write: Index,
+    /// The content of the latest [`Request::Anchor`], if any.
+    pub(super) anchors: Bytes,
     /// Whether an entry has found no old jobs to convert, after which none can appear. This is not replicated state.
     pub(super) has_converted_jobs: bool,
     /// The key-value pairs and their TTLs.
@@ -109,7 +109,7 @@ impl StateMachine {
             version: FIRST_SNAPSHOT_FORMAT_VERSION,
             log_time: LogTime::default(),
             applied: Position::ZERO,
-            last_ttl_write: Index(0),
+            anchors: Bytes::new(),
             has_converted_jobs: false,
             pairs: PairStore::default(),
             sessions: Sessions::default(),
@@ -158,6 +158,10 @@ impl StateMachine {
                 Ok(ApplyOutcome::Ticked)
             }
             Request::Evict { victims } => self.evict(&victims, observer).map(|()| ApplyOutcome::Ticked),
+            Request::Anchor { anchors } => {
+                self.set_anchors(anchors);
+                Ok(ApplyOutcome::Ticked)
+            }
             Request::Cancel { owner, id } => Ok(self.cancel(owner, id)),
             Request::Transact { owner, transact: Transact { id, transaction } } => self.execute_transaction(
                 owner,
@@ -365,13 +369,7 @@ impl StateMachine {
         let now = self.log_time;
         let run = |pairs: &mut PairStore, limits: &Limits| run(pairs, key_version, now, limits);
 
-        // Only a transaction can set a TTL. The counter shows whether this one did.
-        let ttls_set = self.pairs.ttls.set_count;
         let executed = self.execute_once(owner, id, fingerprint, CachedReply::to_transaction_result, run)?;
-        if self.pairs.ttls.set_count != ttls_set {
-            self.last_ttl_write = self.applied.index;
-        }
-
         Ok(match executed {
             Ok((at, result)) => ApplyOutcome::Transacted { at, result },
             Err(not_executed) => not_executed,
@@ -456,11 +454,11 @@ impl StateMachine {
         self.pairs.get(key)
     }
 
-    /// Returns a clone without sessions, for readers. The two maps share their pairs, so a later write to either map
+    /// Returns a clone without sessions and anchors, for readers. The two maps share their pairs, so a later write to either map
     /// copies the pages that it changes.
     #[must_use]
     pub fn without_sessions(&self) -> Self {
-        Self { pairs: self.pairs.clone(), sessions: Sessions::default(), ..*self }
+        Self { pairs: self.pairs.clone(), sessions: Sessions::default(), anchors: Bytes::new(), ..*self }
     }
 
     /// Returns the current pairs, for a scan that borrows each pair instead of copying it.
@@ -490,9 +488,15 @@ impl StateMachine {
         self.pairs.earliest_expiry()
     }
 
-    /// Returns an index after which no applied entry has set a TTL.
-    pub(crate) fn last_ttl_write(&self) -> Index {
-        self.last_ttl_write
+    /// Returns the content of the latest [`Request::Anchor`], which is empty before the first.
+    pub fn anchors(&self) -> &Bytes {
+        &self.anchors
+    }
+
+    /// Replaces the anchors, which the first snapshot format cannot hold.
+    pub(crate) fn set_anchors(&mut self, anchors: Bytes) {
+        self.version = NEWEST_SNAPSHOT_FORMAT_VERSION;
+        self.anchors = anchors;
     }
 
     /// Returns whether expired keys are still waiting to be removed. Each entry removes only a bounded number.

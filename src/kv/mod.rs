@@ -65,8 +65,8 @@ pub use self::action::{Acquired, Action, Ending, IfTaken, JobImport, LeaseTerms,
 pub use self::batch::{BATCH_BYTES_MAX, WRITES_PER_BATCH_MAX, WriteBatch};
 pub(crate) use self::batch::{UnencodedWrite, WriteBatchBuilder};
 pub use self::command::{
-    ApplyOutcome, Command, LogTime, Proposal, Reply, Request, RequestId, SessionError, SessionId,
-    SessionOwner, Write, WriteFingerprint,
+    ANCHORS_BYTES_MAX, ApplyOutcome, Command, LogTime, Proposal, Reply, Request, RequestId, SessionError,
+    SessionId, SessionOwner, Write, WriteFingerprint,
 };
 pub(crate) use self::command_ref::{CommandRef, MapCommandKind};
 pub(crate) use self::disposable::Rank;

@@ -16,7 +16,7 @@ use super::command::{
     LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write, WriteFingerprint,
 };
 use super::command_ref::CommandRef;
-use super::encoded::TransactionRef;
+use super::encoded::{StepKind, TransactionRef};
 use super::limits::Limits;
 use super::store::ttl::KEYS_EXPIRED_PER_WRITE_MAX;
 use super::transaction::{Condition, Transact, TransactionLimitError};
@@ -82,6 +82,12 @@ impl<'a> WriteOperation<'a> {
 
     pub(crate) fn is_transaction(&self) -> bool {
         matches!(self, Self::Transaction(_))
+    }
+
+    /// Returns whether the operation may set a TTL: of a key, of a lease, or of a job's delay.
+    pub(crate) fn may_set_ttl(&self) -> bool {
+        let Self::Transaction(transaction) = self else { return false };
+        transaction.steps().any(|step| step.ttl_ms.is_some() || matches!(step.verb, StepKind::Perform(_)))
     }
 
     /// Returns the length in bytes of a command's key and value, or of a whole encoded transaction.

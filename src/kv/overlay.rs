@@ -215,9 +215,6 @@ impl StateMachine {
         };
 
         let TransactionOverlay { changed, expiries, version, .. } = overlay;
-        if expiries.values().any(Option::is_some) {
-            self.last_ttl_write = self.applied.index;
-        }
         self.pairs.write_changes(changed, expiries, version, observer).map(|()| Some(result))
     }
 }

@@ -45,7 +45,7 @@ impl StateMachine {
     /// Returns an empty map that stands in for a lost snapshot at `position`. It has no sessions.
     pub(crate) fn in_place_of_snapshot(limits: Limits, position: Position, log_time: LogTime) -> Self {
         let version = NEWEST_SNAPSHOT_FORMAT_VERSION;
-        Self { version, applied: position, last_ttl_write: position.index, log_time, ..Self::new(limits) }
+        Self { version, applied: position, log_time, ..Self::new(limits) }
     }
 
     /// Returns a map with this map's sessions, time and position, and with the pairs and TTLs of `table`.

@@ -5,8 +5,8 @@
 //!
 //! 1. Check the table to convert, and that the disk has room. After a refusal, the earlier release still opens the directory.
 //! 2. Give `NODE` the present format, with a note of the earlier one. No earlier release opens the directory from here on.
-//! 3. Convert `clock`, `peers` and `ttls`. Each replaces one file in one step, and skips a file that is converted. Remove the
-//!    files of `lease_marks`.
+//! 3. Convert `peers` and `ttls`. Each replaces one file in one step, and skips a file that is converted. Remove the files of
+//!    `lease_marks`, and a `clock` that is out of date.
 //! 4. Remove the note from `NODE`.
 //!
 //! So a crash leaves either the old directory, or one whose next open repeats steps 3 and 4. `lineage` needs the map's limits and
@@ -16,7 +16,7 @@
 //! in memory.
 //!
 //! A change of the *replicated* state cannot be a step here, because each member's snapshot ends at another entry. It must be an
-//! entry in the log, such as those that give static voters their disk ids, or convert jobs.
+//! entry in the log, such as those that give static voters their disk ids, convert jobs, or take over a `clock`.
 
 pub(crate) mod backup_age;
 pub(crate) mod clock;
@@ -110,7 +110,7 @@ fn convert<F: Fs>(
     };
     wal.begin_migration()?;
 
-    clock::convert(fs, dir, format, log.last.term).map_err(failed)?;
+    clock::remove_if_useless(fs, dir, wal.disk_id(), format, log.last.term).map_err(failed)?;
     peers::convert(fs, dir).map_err(failed)?;
     lease_marks::remove_files(fs, dir).map_err(failed)?;
     if let Some((table, snapshot)) = table.zip(log.snapshot) {

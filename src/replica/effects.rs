@@ -23,10 +23,8 @@ pub use self::input::{ClientId, CompactCondition, LogSyncReport, ReceivedSnapsho
 use super::log::evicted::SegmentJob;
 use super::membership::files::{StateFileError, StateFileWrite};
 use super::membership::{PeerAdmission, RequestToLeader};
-use super::stop::StopReason;
 use super::tables::jobs::TableJob;
 use super::tables::memory::{MapUsage, ProcessShare};
-use super::wall_clock::WallClockAnchor;
 use crate::kv::LentMap;
 use crate::kv::{KeyEffect, SnapshotImage, StateMachine};
 use crate::raft::membership::configuration::{Address, Configuration};
@@ -35,7 +33,7 @@ use crate::replica::cluster_view::ClusterView;
 use crate::replica::transfers::stream::OutgoingSnapshotStream;
 use crate::wire::client::Response;
 use crate::wire::members::NodeInfo;
-use crate::wire::notes::PeerNote;
+use crate::wire::notes::{ClockReading, PeerNote};
 use crate::wire::software::LoadedAuthorities;
 
 /// Slow work that runs outside the replica's task. An *image* is a copy of the map at one log index, which later writes
@@ -83,8 +81,6 @@ pub enum BackgroundJob {
         image: SnapshotImage,
         /// The cluster's configuration at the image's index.
         configuration: Arc<Configuration>,
-        /// The wall clock minus log time in milliseconds, if the map has TTLs and the clock is set.
-        clock_offset_ms: Option<i64>,
     },
     /// Respond to a client with a part of an image that is held for a backup.
     SendImagePart {
@@ -136,8 +132,7 @@ pub trait ReplicaEnvironment: ReplicaEffects + MembershipEffects + MeasurementEf
 
 impl<E: ReplicaEffects + MembershipEffects + MeasurementEffects> ReplicaEnvironment for E {}
 
-/// The replica's side effects. No method may block, except [`submit_batch_inline`](Self::submit_batch_inline), and
-/// [`store_clock_anchor`](Self::store_clock_anchor) for the file that it makes durable.
+/// The replica's side effects. No method may block, except [`submit_batch_inline`](Self::submit_batch_inline).
 ///
 /// No method has a default, so a driver cannot omit an effect unnoticed.
 pub trait ReplicaEffects {
@@ -192,12 +187,6 @@ pub trait ReplicaEffects {
 
     /// Announces the leader and the members, which may have changed.
     fn publish_cluster_view(&mut self, view: ClusterView);
-
-    /// Durably stores how a private map's log time relates to the wall clock. Returns `false` if the disk is full.
-    ///
-    /// # Errors
-    /// The disk has failed.
-    fn store_clock_anchor(&mut self, anchor: &WallClockAnchor) -> Result<bool, StopReason>;
 
     /// Records that this data directory has lost state that peers remember, so that the next start treats the directory
     /// as damaged.
@@ -267,13 +256,8 @@ pub trait MeasurementEffects {
         0
     }
 
-    /// Returns the milliseconds since 1970.
-    fn wall_clock_ms(&self) -> Option<u64> {
-        None
-    }
-
-    /// Returns the time since the machine's boot, including suspension.
-    fn uptime(&self) -> Option<Duration> {
+    /// Returns what the machine's clocks show.
+    fn read_clocks(&self) -> Option<ClockReading> {
         None
     }
 

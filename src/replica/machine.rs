@@ -13,7 +13,7 @@
 //! input.
 //!
 //! The replica also manages the map's [tables](crate::replica::tables), enforces the
-//! [quota](crate::replica::bounds::quota), and keeps [log time](crate::replica::machine::expiry). An *in-process
+//! [quota](crate::replica::bounds::quota), and keeps [log time](crate::replica::machine::time). An *in-process
 //! client* belongs to the program that embeds the node.
 //!
 //! This file holds the state. The methods are spread over the submodules by topic:
@@ -23,18 +23,16 @@
 //! | the driver's calls | `inputs`, `ready`, `idle` |
 //! | client requests | `requests`, `writes`, `reads`, `turns`, `pending`, `apply` |
 //! | disk and memory | `snapshots`, `tables`, `disks`, `process_share` |
-//! | the expiry of keys and sessions | `expiry`, `cluster_time`, `removals`, `overdue` |
+//! | the expiry of keys and sessions | `time`, `removals`, `overdue` |
 //! | a [private map](crate::replica::machine::private) | `private` |
 //! | the jobs of release 0.9.0 | `old_jobs` |
 //! | giving up leadership | `leaving`, `no_lead` |
 //! | reports to operators | `status`, `members`, `stall`, `descriptors` |
 
 mod apply;
-mod cluster_time;
 mod damage;
 pub(crate) mod descriptors;
 mod disks;
-pub(crate) mod expiry;
 mod idle;
 mod inputs;
 mod leaving;
@@ -53,6 +51,7 @@ pub(crate) mod snapshots;
 pub(crate) mod stall;
 mod status;
 mod tables;
+pub(crate) mod time;
 pub(crate) mod turns;
 mod writes;
 
@@ -66,7 +65,6 @@ use raftmap_storage::{SealedSegment, WalCounters};
 
 use self::apply::ApplyBacklog;
 use self::descriptors::DescriptorWatch;
-use self::expiry::LogClock;
 pub use self::idle::IDLE_SLEEP_TICKS_MAX;
 use self::leaving::ShutdownTimers;
 use self::members::MemberListRequests;
@@ -87,6 +85,8 @@ use self::snapshots::compaction::CompactionState;
 use self::snapshots::install::ReceivedSnapshots;
 use self::stall::StallWatch;
 use self::status::ReplicaCounters;
+use self::time::Timekeeper;
+use self::time::log_clock::LogClock;
 use self::turns::TransactionTurnQueue;
 use self::writes::eviction::Evictor;
 use self::writes::rounds::Rounds;
@@ -113,7 +113,6 @@ use crate::replica::tables::sizes::TableSizeLimits;
 use crate::replica::tables::trial::Trials;
 use crate::replica::tables::{Tables, TablesConfig};
 use crate::replica::transfers::Transfers;
-pub use crate::replica::wall_clock::{BootId, ClockReading, WallClockAnchor, WallClockMapping};
 use crate::wire::client::Refusal;
 
 /// The settings of a replica, apart from those of its Raft core.
@@ -182,6 +181,8 @@ pub struct Replica {
     config: ReplicaConfig,
     /// The clock of log time, by which keys and sessions expire.
     expiry: LogClock,
+    /// Ties that clock to those of the machines. `None` until [`Replica::keep_time`] is called.
+    time: Option<Timekeeper>,
     /// The pace of the entries that remove expired keys.
     removals: RemovalPace,
     /// The eviction of caches' entries.
@@ -348,11 +349,12 @@ impl Replica {
             turns: TransactionTurnQueue::default(),
             config,
             expiry,
+            time: None,
             removals: RemovalPace::default(),
             evictor: Evictor::default(),
             job_conversion: JobConversion::default(),
             expects_first_write: false,
-            run: RunKind::Member(None),
+            run: RunKind::Member,
             snapshot: SnapshotState::new(latest),
             compaction: CompactionState::default(),
             received_snapshots: ReceivedSnapshots::default(),

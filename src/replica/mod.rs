@@ -15,7 +15,6 @@
 //! | [`tables`]     | when a map's tables are written, merged and repaired                         |
 //! | [`transfers`]  | what a leader sends to a member that needs a snapshot                        |
 //! | [`log`]        | when the write-ahead log is written and synced                               |
-//! | `wall_clock`   | how TTLs follow the clocks of a machine                                      |
 //!
 //! Work that needs the disk is described by a value, called a *job*. The code of some jobs is here too, beside
 //! the code that asks for them, but only a thread of the server or the simulator runs that code.
@@ -42,4 +41,3 @@ pub mod tables;
 mod tests;
 pub(crate) mod ticks;
 pub mod transfers;
-pub(crate) mod wall_clock;

@@ -24,14 +24,14 @@ use crate::replica::cluster_view::ClusterView;
 use crate::replica::effects::{MeasurementEffects, MembershipEffects, ReplicaEffects};
 use crate::replica::machine::{
     BackgroundJob, ClientId, LogGrowthPolicy, LogSyncReport, Replica, ReplicaAdvanceOutcome, ReplicaConfig,
-    ReplicaInput, WallClockAnchor,
+    ReplicaInput,
 };
 use crate::replica::membership::files::{StateFileError, StateFileWrite};
 use crate::replica::membership::tests::NodeSetup;
 use crate::replica::membership::{PeerAdmission, PeerEvent, RequestToLeader};
 use crate::replica::stop::StopReason;
 use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
-use crate::wire::notes::PeerNote;
+use crate::wire::notes::{BootId, ClockReading, PeerNote};
 
 mod batches;
 mod calls;
@@ -80,8 +80,7 @@ pub(super) struct RecordingEffects {
     notes: Vec<(NodeId, PeerNote)>,
     wall_ms: Option<u64>,
     uptime: Duration,
-    /// Each anchor that was stored.
-    anchors: Vec<WallClockAnchor>,
+    boot: BootId,
     /// The content of `SCRUB`.
     scrub_mark: crate::replica::tables::damage::ScrubResumeMark,
 }
@@ -90,6 +89,12 @@ impl RecordingEffects {
     fn advance_clocks(&mut self, time: Duration) {
         self.wall_ms.iter_mut().for_each(|ms| *ms += time.as_millis() as u64);
         self.uptime += time;
+    }
+
+    /// Begins a new boot, which has lasted for 15 seconds.
+    fn reboot(&mut self) {
+        self.boot = BootId((u128::from_le_bytes(self.boot.0) + 1).to_le_bytes());
+        self.uptime = Duration::from_secs(15);
     }
 }
 
@@ -134,11 +139,6 @@ impl ReplicaEffects for RecordingEffects {
 
     fn publish_soft_state(&mut self, _state: SoftState) {}
 
-    fn store_clock_anchor(&mut self, anchor: &WallClockAnchor) -> Result<bool, StopReason> {
-        self.anchors.push(anchor.clone());
-        Ok(true)
-    }
-
     fn reclaim_log_space(&mut self, _step: SpaceReclaimStep) {}
     fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
     fn publish_cluster_view(&mut self, _view: ClusterView) {}
@@ -164,12 +164,12 @@ impl MembershipEffects for RecordingEffects {
 }
 
 impl MeasurementEffects for RecordingEffects {
-    fn wall_clock_ms(&self) -> Option<u64> {
-        self.wall_ms
-    }
-
-    fn uptime(&self) -> Option<Duration> {
-        Some(self.uptime)
+    fn read_clocks(&self) -> Option<ClockReading> {
+        Some(ClockReading {
+            boot: self.boot,
+            uptime_ms: self.uptime.as_millis() as u64,
+            wall_ms: self.wall_ms?,
+        })
     }
 
     fn usable_memory(&self) -> Option<u64> {

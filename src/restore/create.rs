@@ -37,7 +37,6 @@ use crate::replica::membership::restored::{RestoreRecord, RestoreStage};
 use crate::replica::sizes;
 use crate::replica::stop::chain;
 use crate::replica::tables::QuickOpenLimits;
-use crate::replica::wall_clock::WallClockAnchor;
 use crate::restore::progress::Step;
 use crate::server::StartError;
 use crate::server::io::snapshot::load::SnapshotLoadError;
@@ -125,7 +124,7 @@ impl<F: Fs> Found<F> {
         migrate::migrate(&fs, dir, &mut wal, &recovered, false).map_err(StartError::from)?;
 
         // The new log starts far beyond the old log, in a higher term than any source has seen.
-        let RecoveredState { mut map, in_file, configuration, clock_offset_ms, term, progress, .. } = state;
+        let RecoveredState { mut map, in_file, configuration, term, progress, .. } = state;
         let index = Index(map.applied().index.0.saturating_add(RESTORE_INDEX_GAP));
         let term = term.next();
         let source_end = map.applied();
@@ -153,16 +152,6 @@ impl<F: Fs> Found<F> {
         let copy = RestoredCopy { cluster_id, source_cluster_id, source_end, is_complete, source_addresses };
         let record = RestoreRecord { copy, was_alone, last_index: index, stage: RestoreStage::AwaitInit };
         store_records(&files, record, dir)?;
-
-        // The first open counts the time since the sources' last entry towards the TTLs.
-        if let Some(offset_ms) = clock_offset_ms {
-            let anchor = WallClockAnchor::after_restore(term, map.log_time(), offset_ms);
-            match files.store_clock_anchor(&anchor) {
-                Ok(true) => {}
-                Ok(false) => return Err(failed(io::ErrorKind::StorageFull.into()).into()),
-                Err(why) => return Err(failed(io::Error::other(why)).into()),
-            }
-        }
 
         // Step 3: write the map. An interrupted restore may have left a table.
         let guard = wal.guard();

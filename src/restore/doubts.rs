@@ -39,7 +39,6 @@ use crate::kv::{
 /// | a missing table | its pairs. All older keys are in doubt |
 /// | more of a large map's snapshot file | nothing |
 /// | more of a small map's snapshot | the pairs in each damaged 64 KiB. Damage to the TTLs at its end puts many keys in doubt |
-/// | the whole file `CLOCK` | no pair. Any key with a TTL may have expired |
 /// | more of a backup | the whole backup |
 /// | the log | the writes in the damaged part. Nothing shows their keys, so any key may be outdated |
 ///
@@ -398,6 +397,7 @@ impl<'a> Footprint<'a> {
             | Request::Resume { .. }
             | Request::EndPrivateLeases { .. }
             | Request::Evict { .. }
+            | Request::Anchor { .. }
             | Request::ConvertJobs => {}
             Request::Write { write, .. } => match &write.command {
                 Command::Put { key, .. } | Command::Delete { key } => footprint.written.push(key.clone()),

@@ -56,9 +56,8 @@ impl FileBackedSnapshot {
     ) -> impl Iterator<Item = Result<Bytes, SnapshotError>> {
         let head = Bytes::from(outline.snapshot_image().encoded_head());
 
-        // The first chunk holds the whole old head, which is as long as the new head. Cut it off, and leave later
-        // chunks as they are.
-        let mut bytes_to_skip = head.len();
+        // The first chunk holds the whole old head. Cut it off, and leave later chunks as they are.
+        let mut bytes_to_skip = self.outline.to_map().snapshot_image().encoded_head().len();
         let rest = self.reader.content().map(move |chunk| {
             let rest_of_chunk = chunk?.slice(bytes_to_skip..);
             bytes_to_skip = 0;

@@ -197,7 +197,7 @@ pub fn look_with_progress(
 #[inline(never)]
 fn read_sources(sources: &[PathBuf], options: &SourceReadOptions) -> Result<Found, RestoreError> {
     let mut state = recovered::recover_from_sources(&OsFs, sources, options)?;
-    state.read_at_ms = Some(crate::server::io::private_files::unix_ms());
+    state.read_at_ms = Some(crate::server::io::clocks::unix_ms());
     Ok(Found(state, OsFs))
 }
 

@@ -41,12 +41,13 @@ use super::source::{self, OpenedSource, more_up_to_date, up_to_date_rank};
 use super::start::{StartingState, start_without_first_entries, starting_state_for_replay};
 use super::{RestoreError, Source, canonical_path};
 use crate::kv::StateMachine;
-use crate::migrate::clock::{is_clock_file_damaged, read_clock_offset};
+use crate::migrate::backup_age;
+use crate::migrate::clock::{is_clock_file_damaged, read_anchor};
 use crate::raft::entry::first_index;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
-use crate::replica::wall_clock::time_since;
+use crate::replica::machine::time::anchors;
 use crate::restore::progress::ProgressReporter;
-use crate::server::io::private_files::unix_ms;
+use crate::server::io::clocks::unix_ms;
 
 /// The state that was recovered from the sources, ready to be restored or exported.
 pub(super) struct RecoveredState<F: Fs> {
@@ -70,8 +71,8 @@ pub(super) struct RecoveredState<F: Fs> {
     pub(super) progress: ProgressReporter,
     /// The newest configuration among the applied entries.
     pub(super) configuration: Configuration,
-    /// The wall clock minus log time in milliseconds, if a source knows it. It tells how old the state is.
-    pub(super) clock_offset_ms: Option<i64>,
+    /// The wall clock minus log time in milliseconds, if the replay has started from a backup of release 0.9.0.
+    clock_offset_ms: Option<i64>,
     /// Whether damage hides how old the state is, and so which keys have expired.
     pub(super) has_lost_age: bool,
     /// The highest term in any source.
@@ -87,7 +88,7 @@ pub(super) struct RecoveredState<F: Fs> {
 impl<F: Fs> RecoveredState<F> {
     /// Returns the time that has passed since the map's last entry, or zero if that is unknown.
     pub(super) fn age(&self) -> Duration {
-        time_since(self.map.log_time(), self.clock_offset_ms, unix_ms())
+        anchors::age(&self.map, unix_ms())
     }
 
     /// Releases the locks on the sources, so that nodes can start from them. The state stays readable, because it is in
@@ -192,20 +193,21 @@ fn merge_restore_sources<F: Fs>(
 
     state.cluster_id = state.configuration.cluster_id().or(comparison.cluster_id());
 
-    // The highest offset gives the lowest age, so that one wrong clock expires nothing early.
     let logged = state.map.applied().term;
-    let offsets = used.iter().filter_map(|source| read_clock_offset(fs, &source.path, logged));
-    let clock_offset_ms = offsets.chain(state.clock_offset_ms).max();
-    if clock_offset_ms.is_none()
-        && state.map.keys_with_ttl_count() > 0
-        && let Some(source) = sources.iter_mut().find(|source| is_clock_file_damaged(fs, &source.path))
-    {
-        source
-            .damage
-            .get_or_insert_with(|| format!("{} is damaged", source.path.join(LOG_CLOCK_FILE).display()));
-        state.has_lost_age = true;
+    let in_files = used.iter().filter_map(|source| read_anchor(fs, &source.path, logged));
+    backup_age::date(&mut state.map, state.clock_offset_ms, in_files);
+
+    if state.map.anchors().is_empty() && state.map.keys_with_ttl_count() > 0 {
+        let has_lost_head = used.iter().flat_map(|source| &source.damaged).any(|damaged| !damaged.has_head());
+        state.has_lost_age = has_lost_head || state.missing.is_some();
+        for source in sources.iter_mut().filter(|source| is_clock_file_damaged(fs, &source.path)) {
+            state.has_lost_age = true;
+            source
+                .damage
+                .get_or_insert_with(|| format!("{} is damaged", source.path.join(LOG_CLOCK_FILE).display()));
+        }
     }
-    Ok(RecoveredState { sources, term, clock_offset_ms, ..state })
+    Ok(RecoveredState { sources, term, ..state })
 }
 
 /// Adds to the damage of the salvaged source what its doubtful keys do not show. `unproven` is the result of comparing

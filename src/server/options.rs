@@ -18,7 +18,6 @@ use super::kind::NodeKind;
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::JoinerWantedRole;
 use crate::replica::machine::LogGrowthPolicy;
-use crate::replica::machine::{BootId, ClockReading};
 use crate::replica::ticks::duration_to_ticks;
 use crate::server::config::{MAX_RAFT_STATE_DEFAULT, NodeConfig};
 use crate::wire::client::ServerTiming;
@@ -76,8 +75,8 @@ pub struct NodeOptions {
     pub(crate) is_shared: bool,
     /// Whether this is a member or a private map.
     pub(crate) kind: NodeKind,
-    /// The boot id and the clocks of a simulated machine at the start. `None` if the real clocks are read.
-    pub(crate) clocks_at_open: Option<(Option<BootId>, ClockReading)>,
+    /// See [`NodeOptions::boot_clock_ahead`].
+    pub(crate) boot_clock_ahead: Option<Duration>,
 }
 
 /// What a member does when its data directory is damaged.
@@ -121,7 +120,7 @@ impl NodeOptions {
             is_standalone: false,
             is_shared: false,
             kind: NodeKind::Member,
-            clocks_at_open: None,
+            boot_clock_ahead: None,
         }
     }
 
@@ -230,20 +229,11 @@ impl NodeOptions {
         Self { wanted_role: JoinerWantedRole::Vote { replacing: Some(NodeId(id)) }, ..self }
     }
 
-    /// Replaces the machine's boot id and clocks at the start. This is for the simulator.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_clocks_at_open(self, boot: Option<BootId>, reading: ClockReading) -> Self {
-        Self { clocks_at_open: Some((boot, reading)), ..self }
-    }
-
     /// Makes the start look like a boot with the wall clock this far ahead, which is then corrected. This is for tests.
     #[doc(hidden)]
     #[must_use]
     pub fn boot_clock_ahead(self, ahead: Duration) -> Self {
-        let (_, reading) = crate::server::io::private_files::read_machine_clocks();
-        let wall_ms = reading.wall_ms.saturating_add(ahead.as_millis() as u64);
-        self.with_clocks_at_open(None, ClockReading { wall_ms, ..reading })
+        Self { boot_clock_ahead: Some(ahead), ..self }
     }
 
     /// Makes this node a permanent learner: it never votes, and holds a copy for reads.

@@ -301,10 +301,11 @@ fn notes_between_peers_have_their_golden_bytes() {
     check(PeerNote::Health(super::health::MemberHealth::Full), "0402");
     let member = Incarnation { id: NodeId(1), disk: DiskId([0xd1; 16]) };
     check(PeerNote::Time(super::notes::TimeNote::Question { asked_at_ms: 9 }), "060009");
-    let (time, term, is_leading) = (crate::kv::LogTime(7), Term(3), true);
+    let reading =
+        super::notes::ClockReading { boot: super::notes::BootId([0xb0; 16]), uptime_ms: 7, wall_ms: 3 };
     check(
-        PeerNote::Time(super::notes::TimeNote::Answer { asked_at_ms: 9, time, term, is_leading }),
-        "060109070301",
+        PeerNote::Time(super::notes::TimeNote::Answer { asked_at_ms: 9, reading }),
+        "060109b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b00703",
     );
     check(PeerNote::Witnessed(vec![(member, SEEN)]), "050101d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d106050802");
     check(PeerNote::CompareMark(mark), "010902fc0d0c0b0a");

@@ -12,7 +12,6 @@ use super::hello::{MEMBER_HELLO_BYTES_MAX, MemberHello};
 use super::table_report::MemberTableReport;
 use super::{WireError, tagged};
 use crate::codec;
-use crate::kv::LogTime;
 use crate::raft::membership::configuration::MEMBERS_MAX;
 use crate::raft::{Incarnation, Witnessed};
 
@@ -49,10 +48,10 @@ pub enum PeerNote {
     Time(TimeNote),
 }
 
-/// How members compare their times, so that TTLs run on through an outage.
+/// How a leader learns what the members' clocks show, so that TTLs run on through an outage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TimeNote {
-    /// Asks for the receiver's time.
+    /// Asks for a reading of the receiver's clocks.
     Question {
         /// The sender's uptime, which the answer repeats.
         asked_at_ms: u64,
@@ -61,13 +60,24 @@ pub enum TimeNote {
     Answer {
         /// As in the question.
         asked_at_ms: u64,
-        /// The present log time, by the sender's clocks.
-        time: LogTime,
-        /// The term in which the sender has last set that time.
-        term: Term,
-        /// Whether the sender leads in that term, and is sure of the time.
-        is_leading: bool,
+        /// The sender's clocks.
+        reading: ClockReading,
     },
+}
+
+/// Identifies one boot of one machine. Two uptimes can be compared only if they belong to the same boot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BootId(pub [u8; 16]);
+
+/// What a machine's clocks show at one moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockReading {
+    /// The present boot.
+    pub boot: BootId,
+    /// The milliseconds since that boot, including suspension.
+    pub uptime_ms: u64,
+    /// The wall clock, in milliseconds since 1970, or 0 if it shows an earlier time.
+    pub wall_ms: u64,
 }
 
 impl PeerNote {

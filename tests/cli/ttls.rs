@@ -19,9 +19,6 @@ async fn outlast_an_outage(nodes: u64, has_wrong_clock: bool) -> Option<Duration
     let claim = lease.claim("claim", "").await.unwrap().unwrap();
     clerk.put_for("hour", "", HOUR).await.unwrap();
     clerk.put_for("token", "", BRIEF).await.unwrap();
-    for id in cluster.ids() {
-        support::eventually("the member's clock", async || cluster.node_dir(id).join("CLOCK").exists()).await;
-    }
 
     cluster.kill_all();
     pause(BRIEF + Duration::from_secs(1)).await;

@@ -222,72 +222,46 @@ fn with_header_fields(file: &Path, dir: &Path, fields: &[u8]) -> std::path::Path
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Returns a header's fields: the clock offset, two hours before `offset_ms`, between the unknown fields 0 and 9.
-fn older_among_unknown_fields(offset_ms: u64) -> Vec<u8> {
-    // A signed number is stored doubled.
-    let doubled = 2 * (offset_ms - 2 * HOUR.as_millis() as u64);
-    [&b"\x03\x00\x01?\x01\x0a\x01\xfd"[..], &doubled.to_le_bytes(), b"\x09\x05later"].concat()
+#[test]
+fn a_salvage_takes_the_age_from_a_backup_or_reports_its_loss() {
+    let map = support::RottingMap::create();
+    let (open, dated) = (Map::open(&map.dir).unwrap(), map.home.path().join("dated"));
+    open.backup(&dated).unwrap();
+    open.put("later", "").unwrap();
+    open.compact().unwrap();
+    open.close().unwrap();
+    std::fs::remove_file(&map.files("snap-")[0]).unwrap();
+
+    let has_lost_age = |sources: &[std::path::PathBuf]| {
+        restore::look(sources).unwrap().losses().any(|loss| loss.unwrap() == restore::Loss::Ttls)
+    };
+    assert!(!has_lost_age(std::slice::from_ref(&map.dir)));
+
+    std::fs::remove_file(map.dir.join("RAFTMAP-SETTINGS")).unwrap();
+    assert!(has_lost_age(std::slice::from_ref(&map.dir)));
+    assert!(!has_lost_age(&[map.dir.clone(), dated]));
 }
 
-/// Backs up a new map with the keys `day` and `hour`, which have such TTLs. Returns the clock offset in the file's header,
-/// which is about the present Unix time in milliseconds.
-fn back_up_ttls(file: &Path) -> u64 {
-    let map = Map::open(file.with_extension("map")).unwrap();
+#[test]
+fn a_backup_is_dated_by_its_anchors_and_its_header_may_have_unknown_fields() {
+    let home = tempfile::tempdir().unwrap();
+    let (map, file) = (Map::open(home.path().join("map")).unwrap(), home.path().join("backup"));
     map.put_for("day", "", 24 * HOUR).unwrap();
     map.put_for("hour", "", HOUR).unwrap();
-    map.backup(file).unwrap();
+    map.backup(&file).unwrap();
+    let later = with_header_fields(&file, &home.path().join("later"), b"\x02\x00\x01?\x09\x05later");
 
-    let fields = backup::VerifiedBackup::open(file, drop).unwrap().file().fields().clone();
-    u64::from_le_bytes(fields.strip_prefix(b"\x01\x01\x0a\x01\xfd").unwrap().try_into().unwrap()) / 2
-}
-
-#[test]
-fn a_salvage_takes_the_age_from_a_backup_if_the_directory_has_lost_it() {
-    let (map, home) = (support::RottingMap::create(), tempfile::tempdir().unwrap());
-    let fields = older_among_unknown_fields(back_up_ttls(&home.path().join("backup")));
-    let older = with_header_fields(&map.backup, &home.path().join("older"), &fields);
-    for file in [&map.files("snap-")[0], &map.dir.join("CLOCK")] {
-        std::fs::remove_file(file).unwrap();
-    }
-
-    let left =
-        |backup: &Path| restore::look(&[map.dir.clone(), backup.into()]).unwrap().ttl(b"key/0021").unwrap();
-    let (of_older, as_taken) = (left(&older), left(&map.backup));
-    assert!(of_older + HOUR / 2 < as_taken, "{of_older:?} and {as_taken:?}");
-}
-
-#[test]
-fn a_backup_is_dated_by_its_header_beside_unknown_fields_and_despite_damage() {
-    let home = tempfile::tempdir().unwrap();
-    let file = home.path().join("backup");
-    let offset_ms = back_up_ttls(&file);
-    let later = with_header_fields(&file, &home.path().join("later"), &older_among_unknown_fields(offset_ms));
-
+    let in_two_hours = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap() + 2 * HOUR;
     let mut exported = Vec::new();
-    let visited = backup::VerifiedBackup::open(&later, drop).unwrap().for_each(offset_ms, |pair, ttl| {
-        exported.extend(ttl.map(|_| pair.key.to_vec()));
+    let backup = backup::VerifiedBackup::open(&later, drop).unwrap();
+    let visited = backup.for_each(in_two_hours.as_millis() as u64, |pair, ttl| {
+        exported.extend(ttl.map(|ttl| (pair.key.to_vec(), ttl.as_secs().div_ceil(3_600))));
         Ok::<_, ()>(())
     });
-    assert_eq!((visited.unwrap(), exported), (Ok(()), vec![b"day".to_vec()]));
+    assert_eq!((visited.unwrap(), exported), (Ok(()), vec![(b"day".to_vec(), 22)]));
+    assert!(restore_and_open(&later, &home.path().join("restored")).get("hour").unwrap().is_some());
 
-    // The file is intact, or has a wrong byte in the offset.
-    let intact = std::fs::read(&later).unwrap();
-    let offset_end = intact.windows(7).position(|bytes| bytes == b"\x09\x05later").unwrap();
-    for damaged in [0..0, offset_end - 4..offset_end - 3] {
-        let mut bytes = intact.clone();
-        bytes[damaged.clone()].iter_mut().for_each(|byte| *byte ^= 0x55);
-        std::fs::write(&later, bytes).unwrap();
-        assert_eq!(backup::check(&later).is_ok(), damaged.is_empty());
-
-        let restored = restore_and_open(&later, &home.path().join(format!("restored-{}", damaged.start)));
-        let found = restored.get_with_ttl(["day", "hour"]).unwrap();
-        assert!(
-            found[0].as_ref().unwrap().left.unwrap() <= 22 * HOUR && found[1].is_none(),
-            "{damaged:?}: {found:?}"
-        );
-    }
-
-    let malformed = with_header_fields(&file, &home.path().join("malformed"), b"\x01\x01\x01\x07");
+    let malformed = with_header_fields(&file, &home.path().join("malformed"), b"\x01\x01\x02\x07");
     let refusals = [
         raftmap::chain(&backup::check(&malformed).unwrap_err()),
         raftmap::chain(&restore::look(&[malformed]).unwrap_err()),

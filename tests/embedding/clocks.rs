@@ -17,19 +17,41 @@ use crate::shared_maps::shared;
 /// The TTL of the key that expires while its process is stopped.
 const SHORT_TTL: Duration = Duration::from_secs(2);
 
-#[test]
-fn two_opens_in_one_boot_store_the_same_boot_id() {
-    /// Where `CLOCK` has the boot id.
-    const BOOT_ID: std::ops::Range<usize> = 28..44;
+const HOUR: Duration = Duration::from_secs(3_600);
 
+#[test]
+fn a_ttl_runs_while_the_map_is_closed() {
     let dir = tempfile::tempdir().unwrap();
-    let stored_id = || {
-        Map::open_with(dir.path(), OpenOptions::new()).unwrap().close().unwrap();
-        std::fs::read(dir.path().join("CLOCK")).unwrap()[BOOT_ID].to_vec()
-    };
-    let first = stored_id();
-    assert_ne!(first, [0; 16]);
-    assert_eq!(stored_id(), first);
+    let map = Map::open_with(dir.path(), OpenOptions::new()).unwrap();
+    map.put_for("key", "", HOUR).unwrap();
+    map.close().unwrap();
+    pause_blocking(Duration::from_millis(300));
+
+    for options in [OpenOptions::new().read_only(), OpenOptions::new()] {
+        let map = Map::open_with(dir.path(), options).unwrap();
+        let left = map.get_with_ttl(["key"]).unwrap().remove(0).unwrap().left.unwrap();
+        assert!(HOUR / 2 < left && left < HOUR - Duration::from_millis(290), "{left:?}");
+        map.close().unwrap();
+    }
+    assert!(!dir.path().join("CLOCK").exists());
+}
+
+#[test]
+fn a_second_open_in_one_boot_stores_no_anchor() {
+    let [with_anchor, without] = [true, false].map(|has_had_ttl| {
+        let dir = tempfile::tempdir().unwrap();
+        let versions = [has_had_ttl, false].map(|sets_ttl| {
+            let map = Map::open_with(dir.path(), OpenOptions::new()).unwrap();
+            if sets_ttl {
+                map.put_for("key", "", HOUR).unwrap();
+            }
+            let version = map.put("key", "").unwrap();
+            map.close().unwrap();
+            version
+        });
+        versions[1] - versions[0]
+    });
+    assert_eq!(with_anchor, without);
 }
 
 /// Writes a key, and reads it as the first thing after the test has stopped and continued this process.

@@ -86,11 +86,11 @@ fn a_closed_map_and_its_linked_copy_do_not_see_each_others_later_writes() {
     };
     add_and_close(&original, 1);
     link_dir(&original, &copy);
-    let clock_of_copy = || std::fs::read(copy.join("CLOCK")).unwrap();
-    let clock = clock_of_copy();
+    let commit_of_copy = || std::fs::read(copy.join("COMMIT")).unwrap();
+    let commit = commit_of_copy();
 
     assert_eq!(add_and_close(&original, 10), 11);
-    assert_eq!(clock_of_copy(), clock);
+    assert_eq!(commit_of_copy(), commit);
     assert_eq!(add_and_close(&copy, 100), 101);
     assert_eq!(add_and_close(&original, 0), 11);
 }

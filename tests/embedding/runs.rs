@@ -1,4 +1,4 @@
-//! State that passes from one run to the next: an interrupted first start, sessions, locks, and wall-clock TTLs.
+//! State that passes from one run to the next: an interrupted first start, sessions and locks.
 
 use std::path::Path;
 use std::time::Duration;
@@ -142,54 +142,6 @@ async fn a_full_disk_defers_the_cleanup_and_fails_no_open() {
     disk.set_quota(None);
     eventually("room for writes", async || second.put("key", "value").await).await;
     acquire_each_kind_of_lease(&second).await;
-}
-
-/// Makes it seem that the map was closed for so many hours, and that the machine's uptime says nothing about that time.
-fn let_hours_pass(dir: &Path, hours: i64) {
-    let mut bytes = std::fs::read(dir.join("CLOCK")).unwrap();
-    bytes.truncate(172);
-    bytes[28..44].fill(0);
-    for baseline in bytes[76..].chunks_mut(24) {
-        let offset_ms = i64::from_le_bytes(baseline[..8].try_into().unwrap()) - hours * 3_600_000;
-        baseline[..8].copy_from_slice(&offset_ms.to_le_bytes());
-    }
-    bytes.extend(blake3::hash(&bytes).as_bytes());
-    std::fs::write(dir.join("CLOCK"), bytes).unwrap();
-}
-
-#[tokio::test]
-async fn ttls_keep_running_while_the_map_is_closed() {
-    let home = tempfile::tempdir().unwrap();
-    let (dir, on) = (home.path(), OpenOptions::new());
-    let first = open(dir, on.clone()).await;
-    first.put_for("short", "", 2 * HOUR).await.unwrap();
-    first.put_for("long", "", DAY).await.unwrap();
-    first.node.shutdown().await.unwrap();
-    // Each run is killed. The hours left of both keys are rounded up.
-    let check = async |options: &OpenOptions, hours: [Option<u64>; 2], case: &str| {
-        let map = open(dir, options.clone()).await;
-        let found = map.get_with_ttl(["short", "long"]).await.unwrap();
-        let left = found.iter().map(|found| Some(found.as_ref()?.left?.as_secs().div_ceil(3_600)));
-        assert_eq!(Vec::from_iter(left), hours, "{case}");
-        map.node.crash();
-    };
-    check(&on, [Some(2), Some(24)], "at once").await;
-    let_hours_pass(dir, 1);
-    check(&on, [Some(1), Some(23)], "an hour later").await;
-    check(&on, [Some(1), Some(23)], "the hour counts once").await;
-    let_hours_pass(dir, 2);
-    check(&on.clone().read_only(), [None, Some(21)], "read-only").await;
-    check(&on, [None, Some(21)], "expired while it was closed").await;
-    let_hours_pass(dir, -100);
-    check(&on, [None, Some(21)], "the clock was set back").await;
-    for damaged in [&b""[..], &[7; 84], &[7; 1_000]] {
-        std::fs::write(dir.join("CLOCK"), damaged).unwrap();
-        check(&on, [None, Some(21)], "a damaged record").await;
-    }
-    std::fs::remove_file(dir.join("CLOCK")).unwrap();
-    check(&on, [None, Some(21)], "no record").await;
-    let_hours_pass(dir, 21);
-    check(&on, [None, None], "a new record").await;
 }
 
 #[tokio::test]

@@ -254,37 +254,6 @@ fn a_lost_block_of_ttls_is_derived_from_the_expiry_queue() {
 }
 
 #[test]
-fn damage_to_the_clock_file_revives_no_expired_key_unnamed() {
-    let dir = tempfile::tempdir().unwrap();
-    let map = Map::open(dir.path()).unwrap();
-    map.put("lasting", "x").unwrap();
-    map.put_for("token", "x", std::time::Duration::from_millis(300)).unwrap();
-    map.close().unwrap();
-    let exported = || {
-        let mut keys = Vec::new();
-        let take = |item: restore::ExportedItem<'_>| {
-            if let restore::ExportedItem::Pair { key, .. } = item {
-                keys.push(key.to_vec());
-            }
-            Ok::<_, ()>(())
-        };
-        restore::look_past_damage(&dir).unwrap().for_each(b"", take).unwrap().unwrap();
-        keys
-    };
-    let losses = || Vec::from_iter(restore::look(&[dir.path().into()]).unwrap().losses().map(Result::unwrap));
-    support::eventually_blocking("the token expires", || (exported() == [b"lasting"]).then_some(()));
-
-    // The file has two records, and either will do.
-    RottingMap::flip(&dir.path().join("CLOCK"), 20, 1);
-    assert_eq!((exported(), losses()), (vec![b"lasting".to_vec()], Vec::new()));
-
-    // On a busy machine, the map may have removed the token before its close.
-    RottingMap::flip(&dir.path().join("CLOCK"), 224, 1);
-    let has_token = restore::look(&[dir.path().into()]).unwrap().pairs() == 2;
-    assert_eq!((exported(), losses() == [Loss::Ttls]), (vec![b"lasting".to_vec()], has_token));
-}
-
-#[test]
 fn a_log_that_has_lost_its_first_entries_keeps_the_later_writes() {
     let home = tempfile::tempdir().unwrap();
     let [dir, new] = ["map", "new"].map(|name| home.path().join(name));

@@ -320,7 +320,12 @@ impl StateMachine {
     /// Returns a clone whose reads wait for the disk, instead of failing with [`TableError::NotCached`].
     #[must_use]
     pub fn clone_allowing_blocking_reads(&self) -> Self {
-        Self { pairs: self.pairs.clone_allowing_blocking_reads(), sessions: self.sessions.clone(), ..*self }
+        Self {
+            pairs: self.pairs.clone_allowing_blocking_reads(),
+            sessions: self.sessions.clone(),
+            anchors: self.anchors.clone(),
+            ..*self
+        }
     }
 
     /// Sets what this map's reads do if the block cache lacks a block.

@@ -18,7 +18,7 @@
 //! |---------|------------------------------------------------------------------------------------------|
 //! | head    | limits: key 4, value 4, sessions 4, window 4, time to live 8;                            |
 //! |         | log time 8, applied index 8, its term 8, number of pairs 8, number of sessions 8         |
-//! |         | in version 2: number of TTLs 8                                                           |
+//! |         | in version 2: number of TTLs 8, and the anchors, if the map has any                      |
 //! | pair    | version 8, key length 4, key, value                                                      |
 //! | session | id 8, owner 16, last used 8, queued 8, acknowledged below 8, replies                     |
 //! | reply   | sequence 8, index of the entry that executed it 8, kind 1, two numbers of 8 each: `CachedReply` |
@@ -28,21 +28,20 @@
 //!
 //! Pairs and TTLs are sorted by key, sessions by id, replies by sequence. Checksums are left to the enclosing file.
 //!
-//! A map switches to version 2 at its first transaction or cancellation, because only those set TTLs and leave the replies that
-//! version 1 cannot hold.
+//! A map switches to version 2 at its first transaction, cancellation or anchor, whose effects version 1 cannot hold.
 //!
 //! Backups, digests and transfers of a whole content always use the first of the three forms, even if the pairs are in
 //! tables.
 //!
 //! The in-memory tree also stores its pairs as `pair` records, so that a snapshot can copy whole pages.
 
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 use raftmap_storage::table::snapshot_needs_tables;
 use raftmap_storage::types::{Index, Position};
 use smallvec::SmallVec;
 
 use crate::kv::cached_reply::CachedReply;
-use crate::kv::command::{LogTime, SessionId, SessionOwner};
+use crate::kv::command::{ANCHORS_BYTES_MAX, LogTime, SessionId, SessionOwner};
 use crate::kv::internal::InternalCounts;
 use crate::kv::limits::Limits;
 use crate::kv::machine::StateMachine;
@@ -94,7 +93,7 @@ pub(in crate::kv) enum SnapshotRecordKind {
 }
 
 /// The first record, which describes the map and says how many records of each kind follow.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::kv) struct SnapshotHeadRecord {
     pub(in crate::kv) limits: Limits,
     /// The highest log time of any applied entry.
@@ -107,6 +106,8 @@ pub(in crate::kv) struct SnapshotHeadRecord {
     pub(in crate::kv) sessions: u64,
     /// The number of keys with a TTL. Always 0 in version 1.
     pub(in crate::kv) ttls: u64,
+    /// The map's anchors. Always empty in version 1.
+    pub(in crate::kv) anchors: Bytes,
 }
 
 impl SnapshotRecordKind {
@@ -119,7 +120,7 @@ impl SnapshotRecordKind {
     /// Returns the maximum body length in bytes for this kind. A reader checks it before buffering the body.
     pub(in crate::kv) fn body_bytes_max(self, version: u8, limits: &Limits) -> usize {
         match self {
-            Self::Head => SnapshotHeadRecord::encoded_bytes(version),
+            Self::Head => SnapshotHeadRecord::encoded_bytes(version, ANCHORS_BYTES_MAX),
             Self::Pair => PAIR_RECORD_FIXED_BYTES + limits.key_bytes as usize + limits.value_bytes as usize,
             Self::Session => SESSION_RECORD_FIXED_BYTES + limits.window as usize * ENCODED_CACHED_REPLY_BYTES,
             Self::Ttl => TTL_RECORD_FIXED_BYTES + limits.key_bytes as usize,
@@ -137,21 +138,22 @@ impl SnapshotHeadRecord {
             pairs: machine.pairs.length as u64,
             sessions: machine.sessions.len() as u64,
             ttls: machine.keys_with_ttl_count() as u64,
+            anchors: machine.anchors.clone(),
         }
     }
 
-    /// Returns the length of the body in bytes. Version 2 adds the number of TTLs.
-    fn encoded_bytes(version: u8) -> usize {
+    /// Returns the length of the body in bytes. Version 2 adds the number of TTLs, and the anchors.
+    fn encoded_bytes(version: u8, anchors_bytes: usize) -> usize {
         if version == FIRST_SNAPSHOT_FORMAT_VERSION {
             SNAPSHOT_HEAD_RECORD_BYTES
         } else {
-            SNAPSHOT_HEAD_RECORD_BYTES + size_of::<u64>()
+            SNAPSHOT_HEAD_RECORD_BYTES + size_of::<u64>() + anchors_bytes
         }
     }
 
     /// Appends the record, including its header, to `out`.
     pub(in crate::kv) fn encode(&self, version: u8, out: &mut Vec<u8>) {
-        encode_record_header(out, SnapshotRecordKind::Head, Self::encoded_bytes(version));
+        encode_record_header(out, SnapshotRecordKind::Head, Self::encoded_bytes(version, self.anchors.len()));
 
         let Limits { key_bytes, value_bytes, sessions, session_ttl_ms, window } = self.limits;
         for number in [key_bytes, value_bytes, sessions, window] {
@@ -165,6 +167,7 @@ impl SnapshotHeadRecord {
 
         if version != FIRST_SNAPSHOT_FORMAT_VERSION {
             out.put_u64_le(self.ttls);
+            out.put_slice(&self.anchors);
         }
     }
 
@@ -182,7 +185,9 @@ impl SnapshotHeadRecord {
         let sessions = body.u64()?;
         let ttls = if version == FIRST_SNAPSHOT_FORMAT_VERSION { 0 } else { body.u64()? };
 
-        body.is_empty().then_some(Self { limits, log_time, applied, pairs, sessions, ttls })
+        let anchors = Bytes::copy_from_slice(body.0);
+        let is_valid = anchors.is_empty() || version != FIRST_SNAPSHOT_FORMAT_VERSION;
+        is_valid.then_some(Self { limits, log_time, applied, pairs, sessions, ttls, anchors })
     }
 }
 

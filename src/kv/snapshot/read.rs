@@ -491,7 +491,7 @@ impl SnapshotDecoder {
 
         self.machine = StateMachine::new(head.limits);
         self.machine.log_time = head.log_time;
-        self.machine.last_ttl_write = head.applied.index;
+        self.machine.anchors = head.anchors.clone();
         self.machine.applied = head.applied;
         self.machine.version = self.version;
         self.head = head;

@@ -172,7 +172,8 @@ fn decode(kind: SnapshotRecordKind, version: u8, body: &Bytes) -> Option<Salvage
         SnapshotRecordKind::Head => {
             let head = SnapshotHeadRecord::decode(version, reader)?;
             head.limits.check_stored_ranges().ok()?;
-            let map = StateMachine::in_place_of_snapshot(head.limits, head.applied, head.log_time).into();
+            let empty = StateMachine::in_place_of_snapshot(head.limits, head.applied, head.log_time);
+            let map = StateMachine { anchors: head.anchors, ..empty }.into();
             SalvagedRecord::Head { map, sessions: head.sessions, ttls: head.ttls }
         }
         SnapshotRecordKind::Pair => {

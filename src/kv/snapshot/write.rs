@@ -74,9 +74,11 @@ impl SnapshotImage {
         self.machine.tables()
     }
 
-    /// Returns an empty map with the image's limits, position and log time.
+    /// Returns an empty map with the image's limits, position, log time and anchors.
     pub(crate) fn head(&self) -> StateMachine {
-        StateMachine::in_place_of_snapshot(self.machine.limits, self.applied(), self.machine.log_time)
+        let empty =
+            StateMachine::in_place_of_snapshot(self.machine.limits, self.applied(), self.machine.log_time);
+        StateMachine { anchors: self.machine.anchors.clone(), ..empty }
     }
 
     /// Returns the position of the last entry whose effect the image contains.
@@ -166,8 +168,7 @@ impl SnapshotImage {
         TtlReader { store, next_key: Bytes::new() }
     }
 
-    /// Returns the start of the content with pairs: the version byte and the head record. The length depends only on
-    /// the version.
+    /// Returns the start of the content with pairs: the version byte and the head record.
     pub(crate) fn encoded_head(&self) -> Vec<u8> {
         let mut start = vec![self.machine.version];
         SnapshotHeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);

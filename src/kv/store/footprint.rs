@@ -278,6 +278,7 @@ impl StateMachine {
             | Request::Resume { .. }
             | Request::EndPrivateLeases { .. }
             | Request::Evict { .. }
+            | Request::Anchor { .. }
             | Request::ConvertJobs => {}
         }
 

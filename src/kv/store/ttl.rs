@@ -74,6 +74,7 @@ pub(in crate::kv) fn max_keys_expired_by(request: &Request) -> usize {
         Request::Resume { .. }
         | Request::EndPrivateLeases { .. }
         | Request::Evict { .. }
+        | Request::Anchor { .. }
         | Request::ConvertJobs => 0,
         Request::Transact { transact, .. } => KEYS_EXPIRED_PER_WRITE_MAX + transact.transaction.steps.len(),
         Request::Open { .. } | Request::Close { .. } | Request::Write { .. } | Request::Cancel { .. } => {
@@ -103,9 +104,6 @@ pub(in crate::kv) struct Ttls {
     pub(in crate::kv) count: usize,
     /// The total length in bytes of the keys with a TTL.
     pub(in crate::kv) key_bytes: u64,
-    /// The number of times that a TTL has been set since the map was loaded, by which the caller notices that an entry
-    /// has set one. This is not replicated state.
-    pub(in crate::kv) set_count: u64,
     /// A lower bound of the keys in the queue. A floor that is too low costs a needless tick, but changes no outcome.
     pub(in crate::kv) floor: Bytes,
 }
@@ -149,7 +147,6 @@ impl Default for Ttls {
             queue: TtlLayer::default(),
             count: 0,
             key_bytes: 0,
-            set_count: 0,
             floor: FLOOR_OF_EMPTY_QUEUE,
         }
     }
@@ -229,7 +226,6 @@ impl Ttls {
         self.expiries.put(key, &expires_at.0.to_le_bytes(), index);
         self.queue.put(&queue_key, &[], index);
         self.count += 1;
-        self.set_count += 1;
         self.key_bytes += key.len() as u64;
 
         // The floor must stay at or below every key in the queue.

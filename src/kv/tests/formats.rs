@@ -208,6 +208,13 @@ fn actions_match_their_golden_bytes() {
     assert_golden_bytes(proposal(Request::ConvertJobs), "fbe803 09");
     let victims = vec![Victim { key: bytes("k"), version: 7 }];
     assert_golden_bytes(proposal(Request::Evict { victims }), "fbe803 0a 01 016b 07");
+    assert_golden_bytes(proposal(Request::Anchor { anchors: "ab".into() }), "fbe803 0b 026162");
+
+    // Anchors fit a map with any limits.
+    let (longest, mut out) =
+        (proposal(Request::Anchor { anchors: vec![1; crate::kv::ANCHORS_BYTES_MAX].into() }), Vec::new());
+    longest.encode_into(&mut out, &SMALL_LIMITS).unwrap();
+    assert_eq!(Proposal::decode(&out, &SMALL_LIMITS), Ok(longest));
 
     let check = |action, expected: &str| {
         let step = Transaction::new().perform(action, bytes("k"), bytes("v"));

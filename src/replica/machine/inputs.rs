@@ -291,12 +291,6 @@ impl Replica {
         self.shutdown = self.shutdown.map(ShutdownTimers::tick);
 
         // Propose the entry that makes keys and sessions expire. The clock must be up to date first.
-        if !self.is_leader()
-            && let Some(leader) = self.soft_state.leader
-            && let Some(time) = self.run.cluster_time_mut()
-        {
-            time.follow_leader(now, leader, &self.raft, &self.membership, effects);
-        }
         self.update_time(now, effects);
         self.maybe_propose_time_entry(now);
 

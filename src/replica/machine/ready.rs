@@ -342,7 +342,7 @@ impl Replica {
         self.write_latencies.forget_in_flight();
         self.bounds.release_through(Index(u64::MAX));
 
-        if let Some(time) = self.run.cluster_time_mut() {
+        if let Some(time) = &mut self.time {
             time.on_role_changed();
         }
 

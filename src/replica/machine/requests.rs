@@ -23,7 +23,6 @@ use super::writes::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::{BackgroundJob, ClientId, CompactCondition, Replica, ReplicaEnvironment, Requester};
 use crate::kv::{self, KEY_BYTES_MAX, SessionOwner, Transact, WriteBatch};
 use crate::raft::membership::request::{AdminError, AdminRequest};
-use crate::replica::wall_clock::backup_clock_offset;
 use crate::wire::client::{
     Leadership, REPORTED_LEADERSHIPS_MAX, Refusal, Request, RequestBody, Response, ResponseBody,
 };
@@ -137,7 +136,7 @@ impl Replica {
             Stale(query) => self.handle_stale_read(read(query), effects),
 
             // Slow work, which is answered when it is done.
-            Image { at_least } => self.hold_image_for_backup(now, requester, at_least, effects),
+            Image { at_least } => self.hold_image_for_backup(requester, at_least, effects),
             Part { image, offset } => {
                 effects.start_job(BackgroundJob::SendImagePart { requester, image, offset })
             }
@@ -238,23 +237,17 @@ impl Replica {
     /// until the index `at_least` is applied.
     fn hold_image_for_backup(
         &mut self,
-        now: Duration,
         requester: Requester,
         at_least: Index,
         effects: &mut impl ReplicaEnvironment,
     ) {
-        self.update_time(now, effects);
-        if self.map.applied_index() < at_least || self.awaits_time() {
+        if self.map.applied_index() < at_least {
             return requester.reply(Err(Refusal::Busy), effects);
         }
-        let own = if self.is_leader() { None } else { self.read_own_time(effects) };
-        let present = own.unwrap_or(self.log_time_for_ttls());
 
         let configuration = configuration_for_image(&self.raft, self.map.applied_index());
         let image = self.map.backup_image();
-        let wall_ms = effects.wall_clock_ms().filter(|_| self.map.keys_with_ttl_count() > 0);
-        let clock_offset_ms = wall_ms.and_then(|wall_ms| backup_clock_offset(wall_ms, present));
-        effects.start_job(BackgroundJob::HoldImage { requester, image, configuration, clock_offset_ms });
+        effects.start_job(BackgroundJob::HoldImage { requester, image, configuration });
     }
 
     /// Returns the leaderships by which clients compare this node's history with what they have seen.

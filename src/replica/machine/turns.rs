@@ -284,6 +284,7 @@ fn keys_being_measured(cold_reads: &ColdReads) -> KeySet {
             | kv::Request::Resume { .. }
             | kv::Request::EndPrivateLeases { .. }
             | kv::Request::Evict { .. }
+            | kv::Request::Anchor { .. }
             | kv::Request::ConvertJobs => {}
         }
     }

@@ -6,7 +6,7 @@
 //!    ([`rounds`]).
 //! 2. [`Replica::propose_write`] checks it against the size limits, the free disk space, and the [`bounds`] on the
 //!    map's growth, such as the quota.
-//! 3. It gets its [log time](crate::replica::machine::expiry) and a log index. The writes of a round usually share one
+//! 3. It gets its [log time](crate::replica::machine::time) and a log index. The writes of a round usually share one
 //!    entry, a [span](crate::kv::span) ([`spans`]).
 //! 4. It waits among the pending requests until its entry is applied, and its client is then sent the outcome.
 //!
@@ -149,6 +149,7 @@ impl Replica {
             | kv::Request::Resume { .. }
             | kv::Request::EndPrivateLeases { .. }
             | kv::Request::Evict { .. }
+            | kv::Request::Anchor { .. }
             | kv::Request::ConvertJobs => return,
         };
         let queued = QueuedWriteRequest { origin, writes };
@@ -295,7 +296,7 @@ impl Replica {
             Err(refusal) => return Err(self.evict_for_quota(now, refusal, write, measured)),
         };
 
-        let at = self.log_time_for_write(now, effects)?;
+        let at = self.log_time_for_write(now, operation, effects)?;
         self.check_no_overdue_key(operation, at)?;
         let position = self.append_write(at, write, effects)?;
         if let Some(reservation) = reservation {

@@ -31,7 +31,6 @@ use crate::kv::ChangedKeys;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::raft::{Incarnation, Leadership, Leaderships, NodeRunId, Witnessed};
 use crate::replica::tables::damage::{ScrubResumeMark, TableFileOffset};
-use crate::replica::wall_clock::WallClockAnchor;
 use crate::wire::cluster::{ClusterInitRequest, CommittedEntryFingerprint};
 
 /// The maximum size of a state file in bytes.
@@ -89,8 +88,8 @@ pub enum StateFileWrite {
     Peers(PeerStartRecords),
     /// `SCRUB`: written in the background, and synced if it names a block that may be damaged.
     Scrub(ScrubResumeMark),
-    /// `CLOCK` of a node with a network: written and synced in the background.
-    Clock(WallClockAnchor),
+    /// The `CLOCK` of an earlier release: removed in the background.
+    RemoveClock,
     /// `RAFTMAP-CHANGED`: written in the background, as the node stops.
     ChangedKeys(ChangedKeys),
 }

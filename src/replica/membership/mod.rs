@@ -40,7 +40,6 @@
 mod addresses;
 mod admin_requests;
 mod admission;
-pub(crate) mod clock_file;
 mod cluster_file;
 pub(crate) mod cluster_id;
 mod cluster_name;

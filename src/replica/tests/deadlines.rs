@@ -6,25 +6,18 @@ use crate::kv::{
     Condition, ConditionalSelect, Keys, ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse,
     ReadSnapshotSelection, Scan, SelectResult, SelectTarget, Transact, Transacted, Transaction,
 };
-use crate::replica::machine::{BootId, ClockReading, WallClockMapping};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Three members that keep their own times, and a session.
+/// Three members with clocks, and a session.
 fn timed_cluster() -> (TestCluster, SessionId) {
     let mut cluster = TestCluster::of_three();
     (0..2).for_each(|at| cluster.connect_to_all(at));
     cluster.run_ticks(200);
     for (replica, effects) in &mut cluster.nodes {
         effects.wall_ms = Some(1 << 41);
-        let reading = ClockReading::new(1 << 41, effects.uptime);
-        replica.keep_own_time(WallClockMapping::begin_run(
-            None,
-            (Term(0), Index(0)),
-            Some(BootId([1; 16])),
-            reading,
-        ));
+        replica.keep_time(None);
     }
     cluster.run_ticks(20);
     let session = cluster.open_session(cluster.leader());
@@ -153,6 +146,7 @@ fn a_new_leader_counts_the_time_without_a_leader_by_the_earlier_of_two_clocks() 
 fn a_member_that_missed_an_uncounted_outage_does_not_confirm_a_clock_that_is_ahead() {
     let (mut cluster, session) = timed_cluster();
     let [first, wrong, absent] = [0, 1, 2].map(|after_leader| (cluster.leader() + after_leader) % 3);
+    cluster.put_for("anchored", 1_000 * HOUR);
 
     // A late clock keeps two hours from being counted, in a term that one member misses.
     cluster.pause_all([2 * HOUR, SECOND, 2 * HOUR]);
@@ -168,6 +162,126 @@ fn a_member_that_missed_an_uncounted_outage_does_not_confirm_a_clock_that_is_ahe
     cluster.partitioned = vec![first];
     cluster.run_ticks(400);
     assert!(cluster.finds("token"));
+}
+
+/// What happens to every machine of a map.
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    /// So many hours pass.
+    Run(u32),
+    /// The wall clocks are set ahead by so many hours, each three seconds after the last.
+    Set(i64),
+    /// The power fails, and the wall clocks are ahead by so many hours after the boot.
+    Boot(i64),
+    /// The key `new` is stored for an hour.
+    Write,
+}
+
+impl TestCluster {
+    fn set_clock(&mut self, at: usize, hours: i64) {
+        let wall_ms = &mut self.nodes[at].1.wall_ms;
+        *wall_ms = wall_ms.map(|ms| ms.saturating_add_signed(hours * 3_600_000));
+    }
+
+    /// Reboots one machine. A leader stays one, but knows only what its map has.
+    fn reboot(&mut self, at: usize, hours: i64) {
+        self.set_clock(at, hours);
+        self.nodes[at].1.reboot();
+        self.nodes[at].0.keep_time(None);
+    }
+
+    fn put_for(&mut self, key: &'static str, ttl: Duration) {
+        let session = self.open_session(self.leader());
+        self.transact(session, Transaction::new().put_for(key, "", ttl));
+    }
+
+    fn live(&mut self, event: Event) {
+        for at in 0..self.nodes.len() {
+            match event {
+                Event::Run(hours) => self.nodes[at].1.advance_clocks(hours * HOUR),
+                Event::Set(hours) => {
+                    self.set_clock(at, hours);
+                    self.run_ticks(300);
+                }
+                Event::Boot(hours) => self.reboot(at, hours),
+                Event::Write => return self.put_for("new", HOUR),
+            }
+        }
+        self.run_ticks(150);
+    }
+}
+
+fn timed_node() -> TestCluster {
+    let mut cluster = super::private::sole_voter(Limits::default());
+    cluster.nodes[0].1.wall_ms = Some(1 << 41);
+    cluster.nodes[0].0.keep_time(None);
+    cluster.run_ticks(1);
+    cluster
+}
+
+#[test]
+fn a_private_map_a_node_and_a_cluster_keep_time_by_the_same_rules() {
+    use Event::*;
+    const TO_1970: i64 = -600_000;
+
+    // Each story has the keys that outlive it. `old` was stored for ten hours at its start.
+    let stories: [(&[Event], &[&str]); 9] = [
+        (&[Set(24)], &["old"]),
+        (&[Boot(24)], &[]),
+        // A bad time server sets the clocks back, and they are right after a boot.
+        (&[Set(-24), Boot(24)], &["old"]),
+        (&[Set(-24), Run(2), Write, Boot(24)], &["new", "old"]),
+        // Machines without a battery clock are off for a day.
+        (&[Boot(0), Set(24)], &[]),
+        (&[Boot(0), Boot(0), Set(24)], &[]),
+        (&[Boot(TO_1970), Run(1), Set(24 - TO_1970)], &[]),
+        (&[Boot(0), Write, Set(24), Boot(0)], &["new", "old"]),
+        (&[Boot(0), Run(1), Set(24)], &["old"]),
+    ];
+    let kinds: [fn() -> TestCluster; 3] = [super::private::private_map, timed_node, || timed_cluster().0];
+    for (story, keys) in stories {
+        for (kind, create) in kinds.into_iter().enumerate() {
+            let mut cluster = create();
+            cluster.put_for("old", 10 * HOUR);
+            story.iter().for_each(|event| cluster.live(*event));
+            assert_eq!(cluster.listed_keys(Query::Scan(Scan::prefix(""))), keys, "kind {kind}, {story:?}");
+        }
+    }
+}
+
+#[test]
+fn clocks_that_are_hours_apart_or_wrong_after_rolling_reboots_end_no_ttl_early() {
+    let (mut cluster, _) = timed_cluster();
+    for (at, hours) in [5, -5, 10].into_iter().enumerate() {
+        cluster.set_clock(at, hours);
+    }
+    cluster.run_ticks(150);
+    cluster.put_for("key", HOUR);
+    cluster.live(Event::Boot(0));
+    assert!(cluster.finds("key"));
+
+    cluster.put_for("key", HOUR);
+    for at in 0..3 {
+        cluster.reboot(at, 24);
+        cluster.run_ticks(150);
+    }
+    assert!(cluster.finds("key"));
+}
+
+#[test]
+fn an_idle_cluster_without_ttls_writes_nothing_although_its_clocks_drift() {
+    let (mut cluster, session) = timed_cluster();
+    cluster.transact(session, Transaction::new().put("key", ""));
+    assert!(cluster.map().anchors().is_empty());
+
+    cluster.put_for("key", SECOND / 10);
+    cluster.run_ticks(100);
+    let (before, follower) = (cluster.map().applied(), (cluster.leader() + 1) % 3);
+    for _ in 0..5 {
+        cluster.nodes[follower].1.advance_clocks(SECOND / 2);
+        cluster.run_ticks(100);
+    }
+    assert_eq!((cluster.map().applied(), cluster.map().anchors().is_empty()), (before, false));
 }
 
 #[test]
@@ -238,11 +352,7 @@ fn no_read_takes_a_key_for_absent_while_its_renewal_is_in_the_log() {
 
 #[test]
 fn on_a_full_disk_every_kind_of_read_misses_expired_keys_and_finds_leases() {
-    let mut cluster = super::private::sole_voter(Limits::default());
-    let (replica, effects) = &mut cluster.nodes[0];
-    effects.wall_ms = Some(1 << 41);
-    let reading = ClockReading::new(1 << 41, effects.uptime);
-    replica.keep_own_time(WallClockMapping::begin_run(None, (Term(0), Index(0)), None, reading));
+    let mut cluster = timed_node();
     let session = cluster.open_session(0);
     cluster.store_backlog(session);
     cluster.transact(session, claim("lock", "", 5 * SECOND, false));

@@ -3,7 +3,6 @@
 use super::*;
 use crate::kv::{Action, LeaseTerms, Transact, Transaction};
 use crate::replica::machine::PrivateRun;
-use crate::replica::machine::{BootId, ClockReading, WallClockMapping};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 /// A time in 2039.
@@ -27,7 +26,7 @@ pub(super) fn claim(key: &'static str, value: &'static str, ttl: Duration, is_pr
     Transaction::new().perform(Action::Claim(lease), key.into(), value.into())
 }
 
-fn private_map() -> TestCluster {
+pub(super) fn private_map() -> TestCluster {
     let mut cluster = sole_voter(Limits::default());
     cluster.begin_next_run();
     cluster
@@ -44,18 +43,18 @@ impl TestCluster {
         self.run_until_idle();
     }
 
-    /// Begins a run in a boot of its own, whose replica has not run yet.
+    /// Begins a run, whose replica has not run yet. Another time than the present begins a new boot too.
     fn open_at(&mut self, wall_ms: u64) {
         self.open_with(wall_ms, |_| {});
     }
 
     fn open_with(&mut self, wall_ms: u64, configure: impl FnOnce(&mut PrivateRun)) {
         let (replica, effects) = &mut self.nodes[0];
-        effects.wall_ms = Some(wall_ms);
-        let (status, boot) = (replica.raft().status(), BootId(u128::from(wall_ms).to_le_bytes()));
-        let (stored, reading) = (effects.anchors.last().cloned(), ClockReading::new(wall_ms, effects.uptime));
-        let log = (status.term, status.last.index);
-        let mut run = PrivateRun::new(WallClockMapping::begin_run(stored, log, Some(boot), reading));
+        if effects.wall_ms.replace(wall_ms) != Some(wall_ms) {
+            effects.reboot();
+        }
+        replica.keep_time(None);
+        let mut run = PrivateRun::new();
         configure(&mut run);
         replica.start_as_private_map(run);
     }
@@ -330,8 +329,7 @@ fn ttls_do_not_drift_over_many_opens_and_expire_at_the_open() {
         assert_eq!(cluster.map().len(), 3_000, "run {run}");
         cluster.begin_next_run_at(WALL_MS + run * 3_600);
     }
-    // One store for each open.
-    assert_eq!((cluster.map().len(), cluster.nodes[0].1.anchors.len()), (0, 1_001));
+    assert_eq!(cluster.map().len(), 0);
 }
 
 #[test]

@@ -152,7 +152,11 @@ fn head_of(damaged: &DamagedSnapshot, older: Option<&StateMachine>) -> Option<St
     let known = || damaged.copied_head.iter().chain(older);
     let limits = known().next().map_or(Limits::WIDEST, |map| *map.limits());
     let log_time = known().map(StateMachine::log_time).max().unwrap_or(LogTime(0));
-    Some(StateMachine::in_place_of_snapshot(limits, damaged.position, log_time))
+    let mut head = StateMachine::in_place_of_snapshot(limits, damaged.position, log_time);
+    if let Some(newest) = known().max_by_key(|map| map.applied_index()) {
+        head.set_anchors(newest.anchors().clone());
+    }
+    Some(head)
 }
 
 /// Returns the cluster's name, its configuration and the further fields, from the newest readable snapshot header up to `position`.

@@ -24,22 +24,21 @@ use raftmap_storage::table::DiskUsage;
 use raftmap_storage::types::{Batch, ClusterId, NodeId};
 use tokio::sync::{mpsc, watch};
 
+use super::clocks::MachineClocks;
 use super::peers::PeerSender;
 use super::process::{self, ProcessRegistration};
 use super::reachability::AddressProber;
 use super::state_files::StateFiles;
-use crate::clerk::clock::time_since_boot;
 use crate::kv::KeyEffect;
 use crate::kv::LentMap;
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Leadership, Outbound, ReadStamp, SoftState};
 use crate::replica::cluster_view::ClusterView;
 use crate::replica::effects::{MeasurementEffects, MembershipEffects, ReplicaEffects, UsageResponse};
-use crate::replica::machine::{BackgroundJob, ClientId, LatencyKind, WallClockAnchor};
+use crate::replica::machine::{BackgroundJob, ClientId, LatencyKind};
 use crate::replica::membership::files::{StateFileError, StateFileWrite};
 use crate::replica::membership::revocation;
 use crate::replica::membership::{PeerAdmission, RequestToLeader};
-use crate::replica::stop::StopReason;
 use crate::replica::tables::memory::MapUsage;
 use crate::server::io::cluster_name::ClusterName;
 use crate::server::io::jobs::JobSender;
@@ -51,7 +50,7 @@ use crate::wire::client::Response;
 use crate::wire::footprint::RESIDENT_MEMORY_GAUGE;
 use crate::wire::hello::MemberHello;
 use crate::wire::members::NodeInfo;
-use crate::wire::notes::PeerNote;
+use crate::wire::notes::{ClockReading, PeerNote};
 use crate::wire::protocol::PROTOCOL;
 use crate::wire::software::LoadedAuthorities;
 
@@ -80,6 +79,8 @@ pub(crate) struct ProductionEffects<F: Fs> {
     pub(crate) leader_requests: mpsc::Sender<RequestToLeader>,
     /// Finds out who answers at an address. `None` for a private map.
     pub(crate) reachability: Option<Arc<AddressProber>>,
+    /// The machine's clocks.
+    pub(crate) clocks: MachineClocks,
     /// The origin of the monotonic clock for metrics.
     pub(crate) started: Instant,
     /// What this node tells its peers about itself in a handshake.
@@ -185,10 +186,6 @@ impl<F: Fs> ReplicaEffects for ProductionEffects<F> {
         }
     }
 
-    fn store_clock_anchor(&mut self, anchor: &WallClockAnchor) -> Result<bool, StopReason> {
-        self.files.store_clock_anchor(anchor).map_err(StopReason::Storage)
-    }
-
     fn record_stale_directory(&mut self, why: &str) {
         self.files.record_stale_directory(why);
     }
@@ -242,7 +239,7 @@ impl<F: Fs> MembershipEffects for ProductionEffects<F> {
             StateFileWrite::Commit { .. }
             | StateFileWrite::Peers(_)
             | StateFileWrite::Scrub(_)
-            | StateFileWrite::Clock(_)
+            | StateFileWrite::RemoveClock
             | StateFileWrite::ChangedKeys(_)
             | StateFileWrite::Witnessed(_)
             | StateFileWrite::Leaderships(_) => self.jobs.store_state_file(file),
@@ -278,12 +275,8 @@ impl<F: Fs> MeasurementEffects for ProductionEffects<F> {
         self.shared.shelf.reads_served()
     }
 
-    fn wall_clock_ms(&self) -> Option<u64> {
-        Some(crate::clerk::clock::unix_ms())
-    }
-
-    fn uptime(&self) -> Option<Duration> {
-        Some(time_since_boot())
+    fn read_clocks(&self) -> Option<ClockReading> {
+        Some(self.clocks.read())
     }
 
     fn snapshot_receive_progress(&self) -> Option<(u64, u64)> {

@@ -35,7 +35,6 @@ use crate::server::io::inbox::{Inbox, InboxLane};
 use crate::server::io::node_state::{NodeGuard, SharedNodeState, lock};
 use crate::server::io::pace::{SnapshotPauseRequest, SnapshotWriteThrottle};
 use crate::server::io::snapshot::backup::{BackupImages, report_if_damage};
-use crate::server::io::snapshot::fields::SnapshotFields;
 use crate::server::io::snapshot::receive::SnapshotReceiver;
 use crate::server::io::snapshot::save::{SnapshotWriteDestination, run_snapshot_job};
 use crate::server::io::snapshot::send::SnapshotSendAttempt;
@@ -109,13 +108,8 @@ impl JobSender {
     pub fn start(&mut self, job: BackgroundJob) {
         // Backups and reads of the log have threads of their own. A digest is counted here, and started below.
         match job {
-            BackgroundJob::HoldImage { requester, image, configuration, clock_offset_ms } => {
-                return self.images.hold(
-                    requester,
-                    image,
-                    &configuration,
-                    SnapshotFields { clock_offset_ms },
-                );
+            BackgroundJob::HoldImage { requester, image, configuration } => {
+                return self.images.hold(requester, image, &configuration);
             }
             BackgroundJob::SendImagePart { requester, image, offset } => {
                 return self.images.send_part(requester, image, offset);

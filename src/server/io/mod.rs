@@ -13,7 +13,7 @@
 
 mod address_space;
 pub mod clients;
-pub(crate) mod clock_file;
+pub(crate) mod clocks;
 pub mod cluster_name;
 pub mod driver;
 pub(crate) mod effects;
@@ -27,7 +27,6 @@ pub mod node_state;
 mod pace;
 pub mod peers;
 pub(crate) mod permissions;
-pub(crate) mod private_files;
 pub mod process;
 pub(crate) mod reachability;
 pub(crate) mod remote_client;

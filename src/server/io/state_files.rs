@@ -14,8 +14,8 @@
 //! space. All files but `PEERS` name the disk id (see `replica::membership::peers`) of their data directory. A file
 //! that was copied to another directory is therefore ignored there.
 //!
-//! [`membership::files`](crate::replica::membership::files) encodes the content. The modules `clock_file` and
-//! `private_files` add two files for maps without a network, and `member_note` one for members. Two more files belong
+//! [`membership::files`](crate::replica::membership::files) encodes the content. The module `member_note` adds a
+//! file for members. Two more files belong
 //! to storage, and are only written through this module: `NODE`, which names the directory's node and cluster, and
 //! `FORGOT`, which marks a directory that has lost data.
 
@@ -28,14 +28,12 @@ use raftmap_storage::names::{
     CHANGED_KEYS_FILE, CLUSTER, COMMIT, FENCED, LEADERSHIPS_FILE, LOG_CLOCK_FILE, MEMBER_NOTE_FILE, PEERS,
     RESTORED_FILE, SCRUB_PROGRESS_FILE, WITNESS_FILE,
 };
-use raftmap_storage::os::Interruption;
 use raftmap_storage::types::{ClusterId, DiskId};
 use raftmap_storage::{DirGuard, boots, disk_of};
 
 use crate::kv::ChangedKeys;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::raft::{Incarnation, Leaderships, Witnessed};
-use crate::replica::membership::clock_file::encode_clock_file;
 use crate::replica::membership::files::{
     self, COMMIT_MARK_BYTES, ClusterRecord, PeerStartRecords, STATE_FILE_BYTES_MAX, StateFileError,
     StateFileWrite,
@@ -178,9 +176,9 @@ impl<F: Fs> StateFiles<F> {
                     self.overwrite(SCRUB_PROGRESS_FILE, &bytes, sync),
                 );
             }
-            StateFileWrite::Clock(anchor) => {
-                let bytes = encode_clock_file(self.disk, anchor);
-                self.warn_unless_written(LOG_CLOCK_FILE, self.overwrite(LOG_CLOCK_FILE, &bytes, true));
+            StateFileWrite::RemoveClock => {
+                let _removed_at_the_next_open =
+                    self.guard.check().and_then(|()| self.fs.remove(&self.dir.join(LOG_CLOCK_FILE)));
             }
             StateFileWrite::ChangedKeys(summary) => {
                 self.replace_or_warn(CHANGED_KEYS_FILE, &files::encode_changed_keys_file(summary));
@@ -225,32 +223,6 @@ impl<F: Fs> StateFiles<F> {
         self.disk
     }
 
-    /// Reads at most `bytes_max` bytes of a file that the node can do without. `decode` returns the disk id in the
-    /// file, and the content.
-    ///
-    /// Returns `None` if the file is missing, unreadable or corrupt, or belongs to another directory.
-    pub(super) fn read_optional<T>(
-        &self,
-        name: &str,
-        bytes_max: usize,
-        decode: impl FnOnce(&[u8]) -> Option<(DiskId, T)>,
-    ) -> Option<T> {
-        let bytes = read_up_to(&self.fs, &self.dir, name, bytes_max).transpose()?;
-        // An interrupted read says nothing about the file, so it deserves no warning.
-        if bytes.as_ref().is_err_and(Interruption::has_caused) {
-            return None;
-        }
-
-        let Some((disk, content)) = bytes.ok().and_then(|bytes| decode(&bytes)) else {
-            tracing::warn!(
-                dir = %self.dir.display(),
-                "{name} cannot be read: some keys with a TTL live longer"
-            );
-            return None;
-        };
-        (disk == self.disk).then_some(content)
-    }
-
     /// Replaces a file that the node can do without, and only logs a failure. Does not sync the directory.
     pub(super) fn replace_or_warn(&self, name: &str, bytes: &[u8]) {
         self.warn_unless_written(name, self.replace(name, bytes));
@@ -267,21 +239,6 @@ impl<F: Fs> StateFiles<F> {
     pub(crate) fn remove_member_note(&self) {
         if read_member_note(&self.fs, &self.dir).is_some() {
             let _only_messages_suffer = self.fs.remove(&self.dir.join(MEMBER_NOTE_FILE));
-        }
-    }
-
-    /// Durably writes a file of a fixed length. If the file exists, that takes one sync and no disk space.
-    pub(super) fn overwrite_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileError> {
-        // A file that cannot be opened, as before its first write, is replaced instead.
-        let Ok(file) = self.fs.open(&self.dir.join(name), true) else {
-            return self.replace_durably(name, bytes);
-        };
-
-        let written =
-            self.guard.check().and_then(|()| write_all_at(&file, bytes, 0)).and_then(|()| file.sync_data());
-        match written {
-            Err(error) if is_no_space(&error) => Err(StateFileError::NoSpace),
-            written => written.map_err(|error| self.write_error(name, &error)),
         }
     }
 

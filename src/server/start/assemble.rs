@@ -40,6 +40,7 @@ use crate::replica::log::writer::LogWriter;
 use crate::replica::machine::Replica;
 use crate::replica::stop::StopReason;
 use crate::server::error::StartError;
+use crate::server::io::clocks::MachineClocks;
 use crate::server::io::cluster_name::ClusterName;
 use crate::server::io::driver::ReplicaDriver;
 use crate::server::io::effects::{self, ProductionEffects};
@@ -299,6 +300,7 @@ fn start_replica<F: Fs>(
         views: view_sender,
         copies_on_write: options.kind.is_member() && copies_on_write(&options.config.dir),
         files,
+        clocks: MachineClocks::new(options.boot_clock_ahead),
         leader_requests,
         reachability: network.as_ref().map(|network| network.prober.clone()),
         started: Instant::now(),

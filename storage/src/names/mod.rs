@@ -9,7 +9,7 @@ pub(crate) mod temporary;
 use crate::fs::LOCK;
 use crate::{aside, boots, forgot, node_file, segment, snapshot, stop_mark, table};
 
-/// The file that relates the wall clock to the time in the log of a private map.
+/// The file in which earlier releases related the wall clock to the time in the log.
 pub const LOG_CLOCK_FILE: &str = "CLOCK";
 /// The file that holds the cluster id.
 pub const CLUSTER: &str = "CLUSTER";
@@ -74,8 +74,8 @@ pub(crate) const NODE_STATE_FILE_NAMES: [&str; 14] = [
 ];
 
 /// The state files that a node overwrites in place. It replaces the others by a rename.
-pub(crate) const OVERWRITTEN_STATE_FILE_NAMES: [&str; 5] =
-    [LOG_CLOCK_FILE, COMMIT, SCRUB_PROGRESS_FILE, WITNESS_FILE, LEADERSHIPS_FILE];
+pub(crate) const OVERWRITTEN_STATE_FILE_NAMES: [&str; 4] =
+    [COMMIT, SCRUB_PROGRESS_FILE, WITNESS_FILE, LEADERSHIPS_FILE];
 
 /// The fixed names of this crate's own files, except for the lock file and the marker of a quarantine.
 pub(crate) const LOG_METADATA_FILE_NAMES: [&str; 4] =

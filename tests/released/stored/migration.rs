@@ -101,7 +101,11 @@ fn a_migration_converts_the_small_files_and_moves_the_ttls_into_a_table_and_keep
         old_disks().map(|disk| (unmigrated(&disk), migrated(&disk)));
     let format = |file: &Option<Vec<u8>>| file.as_ref().unwrap()[8];
 
-    assert_eq!((format(&private.clock), format(&private_after.clock)), (1, 3));
+    assert_eq!(
+        (format(&private.clock), &private.clock),
+        (1, &private_after.clock),
+        "the node inherits this file"
+    );
     assert_eq!((format(&member.peers), format(&member_after.peers)), (1, 2));
     assert_eq!((member.has_ttls_in_tables, member_after.has_ttls_in_tables), (false, true));
     assert_eq!((private.digest, member.digest), (private_after.digest, member_after.digest));

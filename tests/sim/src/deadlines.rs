@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use raftmap::replica::machine::{BootId, ClockReading};
 use raftmap::storage::types::Term;
+use raftmap::wire::notes::{BootId, ClockReading};
 
 use crate::node::SimNode;
 use crate::world::World;
@@ -28,21 +28,23 @@ pub struct TimeReading {
     term: Term,
     true_ms: i64,
     log_ms: i64,
-    /// The least lead over the fastest clock that log time has had at any reading.
+    /// The number of keys with a TTL.
+    ttls: usize,
+    /// The least lead over the fastest clock that log time has had when a TTL was set.
     least_lead_ms: i64,
 }
 
 impl SimNode {
-    /// Returns the boot in which the process with this number runs, and what its clocks show at the true time `now`.
-    pub fn machine_clocks(&self, process_number: u64, now: Duration) -> (Option<BootId>, ClockReading) {
-        let boot = process_number / 2;
+    /// Returns what the clocks of the running process's machine show at the true time `now`.
+    pub fn machine_clocks(&self, now: Duration) -> ClockReading {
+        let boot = self.process_number / 2;
         let error_ms = self.wrong_clock.map_or(0, |first| WALL_ERRORS_MS[(first + boot * 5) as usize % 6]);
         let now_ms = now.as_millis() as u64;
-        let reading = ClockReading {
+        ClockReading {
+            boot: BootId(u128::from(boot + 1).to_le_bytes()),
             wall_ms: (FIRST_WALL_MS + now_ms).saturating_add_signed(error_ms),
             uptime_ms: now_ms * self.clock_rate_per_mille / 1_000,
-        };
-        (Some(BootId(u128::from(boot + 1).to_le_bytes())), reading)
+        }
     }
 }
 
@@ -62,7 +64,7 @@ impl World {
         }
 
         // A replica reads its clocks only when it needs the time.
-        let is_fresh = uptime.as_millis() as u64 == node.machine_clocks(0, self.now).1.uptime_ms;
+        let is_fresh = uptime.as_millis() as u64 == node.machine_clocks(self.now).uptime_ms;
         if !is_fresh {
             return;
         }
@@ -70,7 +72,13 @@ impl World {
         // While a cluster is being founded, its first voters may be those with the wrong clocks.
         let has_right_clock =
             |id| self.nodes.iter().any(|node| node.id() == id && node.wrong_clock.is_none());
-        if !process.replica.raft().configuration().is_quorum(|voter| has_right_clock(voter.id)) {
+        // Only TTLs need the time, and those of an old log begin without anchors.
+        let (ttls, has_anchors) =
+            (process.replica.map().keys_with_ttl_count(), !process.replica.map().anchors().is_empty());
+        if ttls == 0
+            || !has_anchors
+            || !process.replica.raft().configuration().is_quorum(|voter| has_right_clock(voter.id))
+        {
             self.time_reading = None;
             return;
         }
@@ -97,31 +105,25 @@ impl World {
                 "TTLs end {gained_ms} ms early under node {node_index}: {last:?}"
             );
 
-            // A late clock or a lost file shortens an outage, unless a quorum knows better.
+            // A late clock shortens an outage, unless a quorum knows better.
             let has_wrong_clock = self.nodes.iter().any(|node| node.wrong_clock.is_some());
             let passed_ms = true_ms - last.true_ms;
             let lost_ms = passed_ms - drift_ms(passed_ms) - (log_ms - last.log_ms);
             if lost_ms > LATE_MS_MAX {
-                let has_lost_file = self.nodes.iter().any(|node| node.has_lacked_clock_file);
                 // A cluster is founded before the world's time begins at 0, so its founder's clock seems to have been set back.
                 let may_lack_first_answer = last.true_ms < LATE_MS_MAX;
                 assert!(
-                    has_wrong_clock || has_lost_file || may_lack_first_answer,
+                    has_wrong_clock || may_lack_first_answer,
                     "TTLs end {lost_ms} ms late under node {node_index}: {last:?}"
                 );
             } else if passed_ms > LATE_MS_MAX && has_wrong_clock {
                 self.trace.sometimes("an outage counted in full beside a wrong clock");
             }
-            least_lead_ms = least_lead_ms.min(last.least_lead_ms);
-        }
-        self.time_reading = Some(TimeReading { term, true_ms, log_ms, least_lead_ms });
-    }
-}
 
-impl SimNode {
-    /// Notes whether the next process starts without a file `CLOCK`.
-    pub fn note_missing_clock_file(&mut self) {
-        self.has_lacked_clock_file |=
-            self.process_number > 0 && self.disk.peek(&self.dir().join("CLOCK")).is_none();
+            // Time that was left out may still be counted until the next TTL is set.
+            let has_set_ttl = term == last.term && ttls > last.ttls;
+            least_lead_ms = if has_set_ttl { lead_ms.min(last.least_lead_ms) } else { last.least_lead_ms };
+        }
+        self.time_reading = Some(TimeReading { term, true_ms, log_ms, ttls, least_lead_ms });
     }
 }

@@ -66,8 +66,6 @@ pub struct SimNode {
     pub clock_offset: Duration,
     /// Selects the errors of the wall clock, if it is wrong.
     pub wrong_clock: Option<u64>,
-    /// Whether a process has restarted without its file `CLOCK`.
-    pub has_lacked_clock_file: bool,
 
     // The options with which the next process starts.
     pub config: NodeConfig,
@@ -211,7 +209,6 @@ impl SimNode {
             crash_loop_crashes_left: 0,
             clock_offset: Duration::ZERO,
             wrong_clock: None,
-            has_lacked_clock_file: false,
             clock_jump: None,
         }
     }

@@ -1,23 +1,20 @@
 //! The surroundings of a private map's replica, for the worlds that have no cluster.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use raftmap::cluster::ClusterView;
 use raftmap::kv::LentMap;
 use raftmap::raft::membership::configuration::{Address, Configuration};
 use raftmap::raft::{BatchNumber, Outbound, ReadStamp, SoftState};
 use raftmap::replica::effects::{BackgroundJob, MeasurementEffects, MembershipEffects, ReplicaEffects};
-use raftmap::replica::machine::{ClientId, ClockReading, ReplicaInput, WallClockAnchor};
+use raftmap::replica::machine::{ClientId, ReplicaInput};
 use raftmap::replica::membership::files::{StateFileError, StateFileWrite};
 use raftmap::replica::membership::{PeerAdmission, RequestToLeader};
-use raftmap::replica::stop::StopReason;
-use raftmap::server::io::state_files::StateFiles;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, NodeId};
 use raftmap::storage::{SpaceReclaimStep, Wal};
 use raftmap::wire::client::Response;
-use raftmap::wire::notes::PeerNote;
+use raftmap::wire::notes::{ClockReading, PeerNote};
 
 use crate::writer::SimLogWriter;
 
@@ -29,21 +26,16 @@ pub struct Effects {
     pub lent: Option<LentMap>,
     /// What the machine's clocks show now.
     pub clocks: ClockReading,
-    /// Whether the disk has no room to overwrite `CLOCK`, as on a full file system that copies on write.
-    pub lacks_room_for_anchor: bool,
-    files: StateFiles<ModelFs>,
 }
 
 impl Effects {
-    pub fn new(wal: Wal<ModelFs>, files: StateFiles<ModelFs>, clocks: ClockReading) -> Self {
+    pub fn new(wal: Wal<ModelFs>, clocks: ClockReading) -> Self {
         Self {
             writer: SimLogWriter::new(wal),
             replies: Vec::new(),
             finished_reads: Vec::new(),
             lent: None,
             clocks,
-            lacks_room_for_anchor: false,
-            files,
         }
     }
 }
@@ -72,11 +64,6 @@ impl ReplicaEffects for Effects {
     fn start_job(&mut self, job: BackgroundJob) {
         let BackgroundJob::ReadEvicted(read) = job else { panic!("{job:?} in a world of a private map") };
         self.finished_reads.extend(read.run());
-    }
-
-    fn store_clock_anchor(&mut self, anchor: &WallClockAnchor) -> Result<bool, StopReason> {
-        Ok(!self.lacks_room_for_anchor
-            && self.files.store_clock_anchor(anchor).map_err(StopReason::Storage)?)
     }
 
     fn announce_change(&mut self, _index: u64, _key: &[u8], _effect: raftmap::kv::KeyEffect<'_>) {}
@@ -108,11 +95,7 @@ impl MembershipEffects for Effects {
 }
 
 impl MeasurementEffects for Effects {
-    fn wall_clock_ms(&self) -> Option<u64> {
-        Some(self.clocks.wall_ms)
-    }
-
-    fn uptime(&self) -> Option<Duration> {
-        Some(Duration::from_millis(self.clocks.uptime_ms))
+    fn read_clocks(&self) -> Option<ClockReading> {
+        Some(self.clocks)
     }
 }

@@ -168,7 +168,7 @@ impl World {
     fn advance_replica(&mut self, node_index: usize, buffer: &mut EffectBuffer) -> ReplicaRun {
         let node = &mut self.nodes[node_index];
         let clock = node.monotonic_time(self.now);
-        buffer.clocks = Some(node.machine_clocks(node.process_number, self.now).1);
+        buffer.clocks = Some(node.machine_clocks(self.now));
         let process = node.process.as_mut().expect("the node runs");
 
         // All nodes share the buffer, so it borrows what belongs to this one. The setup limits memory only during the faults.

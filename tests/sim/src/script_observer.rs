@@ -88,6 +88,7 @@ impl ScriptObserver {
             | Request::Resume { .. }
             | Request::EndPrivateLeases { .. }
             | Request::Evict { .. }
+            | Request::Anchor { .. }
             | Request::ConvertJobs => None,
         }
     }

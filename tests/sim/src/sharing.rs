@@ -14,13 +14,12 @@ use raftmap::clerk::machine::{
 use raftmap::hosting::sharing::succession::{Opening, Role, Succession, Vacancy};
 use raftmap::hosting::sharing::{SESSION_OWNER, host_options};
 use raftmap::kv::{Acquired, Action, IfTaken, LeaseTerms, LockKeys, Transacted};
-use raftmap::replica::machine::{
-    BootId, ClientId, ClockReading, Replica, ReplicaAdvanceOutcome, ReplicaInput,
-};
+use raftmap::replica::machine::{ClientId, Replica, ReplicaAdvanceOutcome, ReplicaInput};
 use raftmap::server::io::ticker::Ticker;
 use raftmap::server::start::open::open_node;
 use raftmap::storage::model::ModelFs;
 use raftmap::wire::client::{Request, Response, ResponseBody};
+use raftmap::wire::notes::{BootId, ClockReading};
 use raftmap::{Condition, OpenOptions, Transaction};
 
 use crate::node::CLUSTER;
@@ -144,7 +143,7 @@ impl SharingWorld {
 
     fn read_clocks(&self) -> ClockReading {
         let wall_ms = self.clock_error.unwrap_or(ClockError::NONE).wall_ms_at(self.now);
-        ClockReading { wall_ms, uptime_ms: self.now.as_millis() as u64 }
+        ClockReading { boot: BootId([1; 16]), wall_ms, uptime_ms: self.now.as_millis() as u64 }
     }
 
     fn start_process(&mut self) {
@@ -295,13 +294,12 @@ impl SharingWorld {
             Opening { .. } if has_joined => "a guest took over",
             Opening { .. } => "a new process came between two hosts",
         });
-        let options = host_options(Path::new("/map"), OpenOptions::new().shared().memory(1 << 30), opening)
-            .with_clocks_at_open(Some(BootId([1; 16])), self.read_clocks());
+        let options = host_options(Path::new("/map"), OpenOptions::new().shared().memory(1 << 30), opening);
         let opened = open_node(&self.disk, &options, CLUSTER).unwrap();
         self.node = Some(HostNode {
             replica: *opened.replica,
             ticker: Ticker::new(Duration::ZERO),
-            effects: Effects::new(opened.wal, opened.files, self.read_clocks()),
+            effects: Effects::new(opened.wal, self.read_clocks()),
             started_at: now,
             inputs: vec![ReplicaInput::Tick],
             is_serving: false,

@@ -1,8 +1,8 @@
 //! Worlds of one private map, on a machine whose wall clock is wrong now and then.
 //!
-//! With that option, TTLs also run while the map is closed. Within one boot the map follows the machine's uptime, and
+//! TTLs also run while the map is closed. Within one boot the map follows the machine's uptime, and
 //! only for the time between boots does it trust the wall clock. These worlds check that a wrong clock does no more harm
-//! than the option's documentation admits. The open, the replica, the log and the file `CLOCK` are the real ones, on a
+//! than the manual admits. The open, the replica and the log are the real ones, on a
 //! model disk. There is no cluster and no event queue.
 //!
 //! 1. A world is a series of `episodes`. In each, the clock goes wrong in one way, and is corrected.
@@ -29,7 +29,7 @@ use crate::private_effects::Effects;
 use crate::rng::SimRng;
 
 /// The number of different marks that the worlds count.
-pub const MARK_COUNT: usize = 26;
+pub const MARK_COUNT: usize = 25;
 
 /// The number of episodes in a world.
 const EPISODES: u32 = 6;
@@ -120,9 +120,10 @@ pub fn run_wall_clock_world(seed: u64) -> BTreeMap<&'static str, u64> {
     world.create_map();
     for _ in 0..EPISODES {
         world.settle();
-        match world.rng.below(4) {
+        match world.rng.below(5) {
             0 => world.jump_within_boot(),
             1 => world.boot_with_any_clock(),
+            2 => world.boot_with_saved_time(),
             _ => world.boot_far_behind(),
         }
     }

@@ -72,6 +72,7 @@ impl Model {
             Request::Resume { .. }
             | Request::EndPrivateLeases { .. }
             | Request::Evict { .. }
+            | Request::Anchor { .. }
             | Request::ConvertJobs => 0,
             Request::Transact { transact, .. } => 1 + transact.transaction.parts().1.len(),
             Request::Open { .. } | Request::Close { .. } | Request::Write { .. } | Request::Cancel { .. } => {
@@ -80,10 +81,12 @@ impl Model {
         };
         self.entry().expire(most);
         match &proposal.request {
-            Request::Tick | Request::ShortTick { .. } | Request::Resume { .. } | Request::ConvertJobs => {
-                ApplyOutcome::Ticked
-            }
             Request::Evict { .. } => unreachable!("only a leader's search makes this request"),
+            Request::Tick
+            | Request::ShortTick { .. }
+            | Request::Resume { .. }
+            | Request::Anchor { .. }
+            | Request::ConvertJobs => ApplyOutcome::Ticked,
             Request::EndPrivateLeases { spares } => {
                 self.entry().end_private_leases(*spares);
                 ApplyOutcome::Ticked

@@ -7,7 +7,7 @@
 //!
 //! - A [shared](crate::hosting::sharing) map, which several processes open, has a new host process, and its guests have
 //!   outlived the old one.
-//! - The map has [missed the end of a TTL](super::time) in the middle of a run, for example because its process
+//! - The map has [missed the end of a TTL](crate::replica::machine::time) in the middle of a run, for example because its process
 //!   was suspended.
 //!
 //! After a writer on another mount, nothing shows whether its clients are alive. The cleanup then *spares* the leases:
@@ -41,7 +41,7 @@ const STARTUP_CLEANUP_FULL_LOG_TIMEOUT: Duration = Duration::from_secs(60);
 /// The state of a cleanup that is under way.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct StartupCleanup {
-    /// When the first round began, by the monotonic clock and in [log time](crate::replica::machine::expiry). All
+    /// When the first round began, by the monotonic clock and in [log time](crate::replica::machine::time). All
     /// entries of the cleanup carry that log time, so that keys which expire meanwhile do not prolong it.
     started_at: Option<(Duration, LogTime)>,
     /// Whether the log refuses the cleanup's entries. Reads are then served without waiting for the cleanup.
@@ -91,7 +91,7 @@ impl StartupCleanup {
 impl PrivateRun {
     /// Begins to remove the keys that have expired by now, before any further request is served. A cleanup that is
     /// under way starts over with the new log time.
-    pub(super) fn begin_cleanup_of_expired_keys(&mut self) {
+    pub(in crate::replica::machine) fn begin_cleanup_of_expired_keys(&mut self) {
         self.cleanup = Some(match self.cleanup {
             Some(running) => StartupCleanup { started_at: None, is_stalled: false, ..running },
             None => StartupCleanup { keeps_clients: true, is_mid_run: true, ..StartupCleanup::default() },
@@ -140,7 +140,7 @@ impl Replica {
         match &self.run {
             RunKind::Private(run) => run.cleanup.is_some_and(|cleanup| cleanup.spares_leases),
             // A member has no cleanup. The leases stay until their TTLs end, or a later private map spares them.
-            RunKind::Member(_) => {
+            RunKind::Member => {
                 self.map.applied_index() < self.raft.last_index()
                     || self.map.has_private_leases(true).unwrap_or(true)
             }

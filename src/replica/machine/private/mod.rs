@@ -3,7 +3,7 @@
 //! A *private map* is a map without a network, which [`Node::open`](crate::Node::open) opens. A *run* is the time from
 //! opening the map to closing it. [`PrivateRun`] holds its state, in three parts:
 //!
-//! - The map follows its machine's clocks, and keeps its sessions from expiring ([`time`]).
+//! - It keeps its [`sessions`] from expiring.
 //! - It begins by removing what earlier runs have left ([`cleanup`]).
 //! - It *defers* snapshots and merges until its first write, and [finishes](crate::replica::tables) them before it ends.
 //!   Otherwise short runs would begin that work again and again. For example, a command that only reads a key starts no
@@ -13,29 +13,28 @@
 //! writing meanwhile, so the host finishes only the work on the entries that its log had when it began to hand over.
 
 pub(crate) mod cleanup;
-mod time;
+mod sessions;
 
 use raftmap_storage::types::Index;
 
 use self::cleanup::StartupCleanup;
-use self::time::PrivateMapClocks;
 use super::Replica;
-use super::cluster_time::ClusterTime;
-use super::expiry::TimeEntryPolicy;
-use crate::replica::wall_clock::WallClockMapping;
+use super::time::log_clock::TimeEntryPolicy;
+use crate::kv::LogTime;
 
-/// Whether a replica runs a member or a private map, with the state that only that kind has.
+/// Whether a replica runs a member or a private map, with the state that only the latter has.
 #[derive(Debug)]
 pub(super) enum RunKind {
-    /// The node has a network. It has no time of its own until [`Replica::keep_own_time`] is called.
-    Member(Option<ClusterTime>),
+    /// The node has a network.
+    Member,
     Private(PrivateRun),
 }
 
 /// The state of one run of a private map.
 #[derive(Debug)]
 pub struct PrivateRun {
-    clocks: PrivateMapClocks,
+    /// Every session was last used at this log time or later. `None` until this run's first entry.
+    sessions_renewed_at: Option<LogTime>,
     /// Whether other processes use the map too. Its sessions then expire, because a guest may die while the host goes on.
     is_shared: bool,
     /// `Some` while the run removes the sessions and keys that earlier runs have left.
@@ -48,9 +47,9 @@ pub struct PrivateRun {
 
 impl PrivateRun {
     /// Returns the run of a map that one process has to itself.
-    pub fn new(wall_clock: WallClockMapping) -> Self {
+    pub(crate) fn new() -> Self {
         Self {
-            clocks: PrivateMapClocks::new(wall_clock),
+            sessions_renewed_at: None,
             is_shared: false,
             cleanup: Some(StartupCleanup::default()),
             is_deferring_work: true,
@@ -76,31 +75,15 @@ impl RunKind {
     pub(super) fn private(&self) -> Option<&PrivateRun> {
         match self {
             Self::Private(run) => Some(run),
-            Self::Member(_) => None,
+            Self::Member => None,
         }
     }
 
     #[inline]
-    fn private_mut(&mut self) -> Option<&mut PrivateRun> {
+    pub(super) fn private_mut(&mut self) -> Option<&mut PrivateRun> {
         match self {
             Self::Private(run) => Some(run),
-            Self::Member(_) => None,
-        }
-    }
-
-    #[inline]
-    pub(super) fn cluster_time(&self) -> Option<&ClusterTime> {
-        match self {
-            Self::Member(time) => time.as_ref(),
-            Self::Private(_) => None,
-        }
-    }
-
-    #[inline]
-    pub(super) fn cluster_time_mut(&mut self) -> Option<&mut ClusterTime> {
-        match self {
-            Self::Member(time) => time.as_mut(),
-            Self::Private(_) => None,
+            Self::Member => None,
         }
     }
 
@@ -145,11 +128,6 @@ impl RunKind {
 }
 
 impl Replica {
-    /// Gives a member its own time. Must be called before the first input.
-    pub fn keep_own_time(&mut self, own: WallClockMapping) {
-        self.run = RunKind::Member(Some(ClusterTime::new(own)));
-    }
-
     /// Makes this the replica of a private map. Must be called before the first input.
     pub fn start_as_private_map(&mut self, run: PrivateRun) {
         self.expiry.policy = TimeEntryPolicy { expires_sessions: run.is_shared, writes_log_time: false };

@@ -151,8 +151,7 @@ impl Replica {
     pub(in crate::replica::machine) fn lend_map(&mut self, effects: &mut impl ReplicaEnvironment) {
         // Only a leader's clock runs between entries, and only TTLs need it.
         let needs_clock = self.is_leader() && self.map.keys_with_ttl_count() > 0;
-        let clock =
-            needs_clock.then(|| self.run.clock_for_loan(&self.expiry, &self.map, self.present_log_time()));
+        let clock = needs_clock.then(|| self.clock_for_loan());
         let read_snapshots_revision = self.read_snapshots.open_and_release_counter();
         let loan = self.lent_map_conditions().map(|conditions| LentMapState {
             conditions,

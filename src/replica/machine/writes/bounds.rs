@@ -44,7 +44,7 @@ impl Replica {
 
     /// Checks a write against all bounds. `measured` is the write's growth, if a background job has measured it.
     ///
-    /// The caller must already have read the [log time](crate::replica::machine::expiry) for the write's entry.
+    /// The caller must already have read the [log time](crate::replica::machine::time) for the write's entry.
     #[inline]
     pub(super) fn check_bounds(
         &mut self,

@@ -71,18 +71,12 @@ impl BackupImages {
     }
 
     /// Holds `image` for a backup, and responds with its number, or with `Busy` if too many images are held.
-    pub(crate) fn hold(
-        &mut self,
-        requester: Requester,
-        image: SnapshotImage,
-        configuration: &Configuration,
-        fields: SnapshotFields,
-    ) {
+    pub(crate) fn hold(&mut self, requester: Requester, image: SnapshotImage, configuration: &Configuration) {
         let clients = &self.shared.clients;
         self.held.retain(|_, held| !held.thread.is_finished() && clients.is_connected(held.client));
 
         let body = if self.held.len() < image.copies_max(BACKUP_IMAGES_MAX) {
-            self.spawn_image_thread(requester.client, image, configuration, fields.encode())
+            self.spawn_image_thread(requester.client, image, configuration)
         } else {
             Err(Refusal::Busy)
         };
@@ -95,7 +89,6 @@ impl BackupImages {
         client: ClientId,
         image: SnapshotImage,
         configuration: &Configuration,
-        fields: Bytes,
     ) -> Result<ResponseBody, Refusal> {
         let bad_request = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
         let membership = configuration.membership();
@@ -120,7 +113,14 @@ impl BackupImages {
         self.held.insert(number, HeldBackupImage { client, part_requests, thread });
 
         let cluster = self.cluster.settle();
-        Ok(ResponseBody::Image { image: number, position, cluster, membership, configuration, fields })
+        Ok(ResponseBody::Image {
+            image: number,
+            position,
+            cluster,
+            membership,
+            configuration,
+            fields: SnapshotFields::NONE,
+        })
     }
 
     /// Asks the thread of the image with this number to respond with the part at the byte `offset`. Refuses the request
@@ -320,7 +320,6 @@ mod tests {
                 Requester { client, id: 1 },
                 image.clone(),
                 &Configuration::from_bootstrap_voters(&BTreeSet::new()),
-                SnapshotFields::default(),
             );
             (client, responses.recv().unwrap().body)
         };

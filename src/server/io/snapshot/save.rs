@@ -54,7 +54,7 @@ impl<F: Fs> SnapshotWriteDestination<'_, F> {
             what: "a configuration that cannot be written",
         })?;
 
-        let fields = SnapshotFields::default().encode();
+        let fields = SnapshotFields::NONE;
         let writer = SnapshotFileWriter::with_fields(fs.clone(), dir, header, &bytes, &fields)?;
         Ok(match guard {
             Some(guard) => writer.guarded(guard.clone()),

@@ -34,7 +34,7 @@ pub(crate) fn write_copy<F: Fs>(
     written.or_else(|error| if error.is_final() { Err(error) } else { Ok(()) })
 }
 
-/// Returns the copy in the directory `dir`, and an empty map with its limits and its log time. Returns `None` if the
+/// Returns the copy in the directory `dir`, and an empty map with its limits, log time and anchors. Returns `None` if the
 /// copy is missing or unreadable.
 pub(crate) fn read_copy(fs: &impl Fs, dir: &Path) -> Option<(SnapshotFileReader, StateMachine)> {
     let copy = SnapshotFileReader::open_file(fs, &dir.join(SETTINGS_FILE)).ok()?;

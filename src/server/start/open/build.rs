@@ -14,13 +14,12 @@
 //! membership settings for `Membership` (the replica's part that bootstraps or joins a cluster), and a replica config
 //! for the rest.
 
-use std::io;
 use std::sync::Arc;
 
 use raftmap_storage::RecoveredLog;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::table::TableDir;
-use raftmap_storage::types::{Index, Position, StaticMembership as Voters, Term};
+use raftmap_storage::types::{Index, Position, StaticMembership as Voters};
 
 use super::{NodeOpener, OpenedNode, RecoveredDirectory};
 use crate::kv::Limits;
@@ -30,9 +29,6 @@ use crate::replica::machine::PrivateRun;
 use crate::replica::machine::Replica;
 use crate::replica::membership::Membership;
 use crate::replica::stop::chain;
-use crate::replica::wall_clock::WallClockMapping;
-use crate::server::io::private_files::read_machine_clocks;
-use crate::server::io::state_files::StateFiles;
 use crate::server::start::bootstrap::{bootstrap_error, bootstrap_from_options, check_limits};
 use crate::server::start::recovered::{last_sealed_index, read_leaderships};
 use crate::server::start::settings::{
@@ -111,7 +107,8 @@ impl<F: Fs> NodeOpener<'_, F> {
             replica.resume_watches(summary);
         }
         let spares_leases = self.fs.tenure().is_some_and(|tenure| !tenure.is_settled());
-        begin_run(&mut replica, options, &files, spares_leases).map_err(|error| self.io_error(error))?;
+        replica.keep_time(crate::migrate::clock::inherited_anchor(self.fs, &options.config.dir));
+        begin_private_run(&mut replica, options, spares_leases);
 
         Ok(OpenedNode {
             wal,
@@ -149,25 +146,10 @@ fn restore_raft(
     Raft::new(config, restored).map_err(|error| StartError::Core(chain(&error)))
 }
 
-/// Ties the replica's log time to the machine's clocks, and tells a private map whether other processes may be its clients.
-/// `spares_leases` says that such clients may run on another mount.
-fn begin_run<F: Fs>(
-    replica: &mut Replica,
-    options: &NodeOptions,
-    files: &StateFiles<F>,
-    spares_leases: bool,
-) -> io::Result<()> {
-    let status = replica.raft().status();
-    let (boot, reading) = options.clocks_at_open.unwrap_or_else(read_machine_clocks);
-
-    let Some(open) = options.kind.private_open() else {
-        let stored = files.read_clock_anchor();
-        let term = stored.as_ref().map_or(Term(0), |anchor| anchor.term);
-        replica.keep_own_time(WallClockMapping::begin_run(stored, (term, status.last.index), boot, reading));
-        return Ok(());
-    };
-    let mapping = files.load_wall_clock(status.last.index, status.term.next(), boot, reading);
-    let mut run = PrivateRun::new(mapping.map_err(io::Error::other)?);
+/// Tells a private map whether other processes may be its clients. `spares_leases` says that such clients may run on another mount.
+fn begin_private_run(replica: &mut Replica, options: &NodeOptions, spares_leases: bool) {
+    let Some(open) = options.kind.private_open() else { return };
+    let mut run = PrivateRun::new();
 
     // A shared map also serves other processes. `keeps_clients` says that such processes may still be running from
     // before this open, so the sessions and leases in the map must stay.
@@ -178,5 +160,4 @@ fn begin_run<F: Fs>(
         run.spare_earlier_leases();
     }
     replica.start_as_private_map(run);
-    Ok(())
 }

@@ -86,9 +86,28 @@ fn a_ttl_of_the_released_private_map_has_run_by_the_wall_clock_since_the_kill() 
     let age = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH + stored).unwrap_or_default();
     let wanted = v0_4::contents_of(PRIVATE_IN_MEMORY).ttls["ttl/snapshot"] - age.as_millis() as u64;
 
-    let map = open_private_map(&dir, OpenOptions::new());
-    let left = map.block_on(read_ttls(map.clerk()))["ttl/snapshot"];
-    assert!(left.abs_diff(wanted) < TTL_SLACK_MS, "{left} ms are left, not {wanted}");
+    let restored = raftmap::restore::look(std::slice::from_ref(&dir)).unwrap().ttl(b"ttl/snapshot");
+    assert!((restored.unwrap().as_millis() as u64).abs_diff(wanted) < TTL_SLACK_MS, "{restored:?}");
+
+    // A read-only open leaves the file. The next open moves its content to the log, where the third finds it.
+    for (options, keeps_file) in
+        [(OpenOptions::new().read_only(), true), (OpenOptions::new(), false), (OpenOptions::new(), false)]
+    {
+        let map = open_private_map(&dir, options);
+        let left = map.block_on(read_ttls(map.clerk()))["ttl/snapshot"];
+        assert!(left.abs_diff(wanted) < TTL_SLACK_MS, "{left} ms are left, not {wanted}");
+        map.close().unwrap();
+        assert_eq!(dir.join("CLOCK").exists(), keeps_file);
+    }
+}
+
+#[test]
+fn a_salvage_reports_the_ttls_of_a_released_map_whose_clock_file_is_damaged() {
+    let folder = v0_4::unpack();
+    let dir = folder.path().join(PRIVATE_IN_MEMORY);
+    support::RottingMap::flip(&dir.join("CLOCK"), 20, 1);
+    let found = raftmap::restore::look(&[dir]).unwrap();
+    assert_eq!(Vec::from_iter(found.losses().map(Result::unwrap)), [raftmap::restore::Loss::Ttls]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

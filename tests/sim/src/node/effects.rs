@@ -10,16 +10,14 @@ use raftmap::raft::membership::configuration::{Address, Configuration};
 use raftmap::raft::{BatchNumber, Outbound, ReadStamp, SoftState};
 use raftmap::replica::cluster_view::ClusterView;
 use raftmap::replica::effects::{MeasurementEffects, MembershipEffects, ReplicaEffects};
-use raftmap::replica::machine::ClockReading;
-use raftmap::replica::machine::{BackgroundJob, ClientId, WallClockAnchor};
+use raftmap::replica::machine::{BackgroundJob, ClientId};
 use raftmap::replica::membership::files::{StateFileError, StateFileWrite};
 use raftmap::replica::membership::{PeerAdmission, RequestToLeader};
-use raftmap::replica::stop::StopReason;
 use raftmap::server::io::state_files::StateFiles;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, Index, NodeId};
 use raftmap::wire::client::Response;
-use raftmap::wire::notes::PeerNote;
+use raftmap::wire::notes::{ClockReading, PeerNote};
 
 /// An effect of the replica other than a log write. Each variant records a call of one method of the effect traits
 /// below.
@@ -119,9 +117,6 @@ impl ReplicaEffects for EffectBuffer {
     fn request_background_pause(&mut self) {}
     fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
     fn publish_cluster_view(&mut self, _view: ClusterView) {}
-    fn store_clock_anchor(&mut self, _anchor: &WallClockAnchor) -> Result<bool, StopReason> {
-        Ok(true)
-    }
 }
 
 impl MembershipEffects for EffectBuffer {
@@ -153,12 +148,8 @@ impl MembershipEffects for EffectBuffer {
 }
 
 impl MeasurementEffects for EffectBuffer {
-    fn wall_clock_ms(&self) -> Option<u64> {
-        Some(self.clocks?.wall_ms)
-    }
-
-    fn uptime(&self) -> Option<std::time::Duration> {
-        Some(std::time::Duration::from_millis(self.clocks?.uptime_ms))
+    fn read_clocks(&self) -> Option<ClockReading> {
+        self.clocks
     }
 
     fn read_disk(&self) -> Option<raftmap::storage::table::DiskUsage> {

@@ -33,10 +33,8 @@ impl SimNode {
     pub fn open(&mut self, now: Duration) -> Result<(), String> {
         let config = self.draw_config_for_start();
         self.prepare_tables_for_start();
-        self.note_missing_clock_file();
 
-        let (boot, reading) = self.machine_clocks(self.process_number + 1, now);
-        let options = self.options(config).with_clocks_at_open(boot, reading);
+        let options = self.options(config);
         let opened = open::open_node_with_sizes(&self.disk, &options, CLUSTER, &self.sizes);
         let opened = opened.map_err(|error| error_chain(&error))?;
 

@@ -38,7 +38,11 @@ impl ClockError {
             1 => START - MINUTE,
             _ => rng.duration_between(2 * YEAR, 20 * YEAR),
         };
-        Self(-(behind.as_millis() as i64))
+        Self::behind(behind)
+    }
+
+    pub(super) fn behind(time: Duration) -> Self {
+        Self(-(time.as_millis() as i64))
     }
 
     /// Returns what the wall clock shows when a world has lasted for `now`, in milliseconds since 1970. An earlier date

@@ -65,6 +65,22 @@ impl WallClockWorld {
         self.outlast(error);
     }
 
+    /// Boots without a battery clock, so that the machine seems not to have been off until a time server corrects it.
+    pub(super) fn boot_with_saved_time(&mut self) {
+        self.note("a boot began at the saved time");
+        let off = self.rng.duration_between(MINUTE, 5 * DAY);
+        self.reboot_after(off, ClockError::behind(off));
+        self.booted_at = self.now - 15 * SECOND;
+
+        self.open_and_serve();
+        self.run_for(MINUTE);
+        if self.rng.chance_per_mille(500) {
+            self.end_run();
+        }
+        self.set_clock(ClockError::NONE);
+        self.count_uncounted_time();
+    }
+
     /// Boots a few times with a clock that is far behind, and corrects the clock, perhaps in steps.
     pub(super) fn boot_far_behind(&mut self) {
         self.writes_ttls = self.rng.chance_per_mille(400);

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use raftmap::Transaction;
-use raftmap::replica::machine::ClockReading;
 use raftmap::storage::model::PowerCutEffect;
+use raftmap::wire::notes::{BootId, ClockReading};
 
 use super::{ClockError, DAY, MINUTE, SECOND, WallClockWorld};
 
@@ -17,7 +17,7 @@ impl WallClockWorld {
 
     pub(super) fn read_clocks(&self) -> ClockReading {
         let uptime_ms = (self.now - self.booted_at).as_millis() as u64;
-        ClockReading { wall_ms: self.error.wall_ms_at(self.now), uptime_ms }
+        ClockReading { boot: BootId([self.boot; 16]), wall_ms: self.error.wall_ms_at(self.now), uptime_ms }
     }
 
     pub(super) fn set_clock(&mut self, error: ClockError) {
@@ -72,11 +72,7 @@ impl WallClockWorld {
                 (false, 0) => self.open_and_die(),
                 (false, 1) => self.read_without_writing(),
                 (false, 2) => self.pass_time(time),
-                (false, _) => {
-                    self.open();
-                    self.effects().lacks_room_for_anchor = self.rng.chance_per_mille(150);
-                    self.serve_until_ready();
-                }
+                (false, _) => self.open_and_serve(),
                 (true, 0 | 1) => self.end_run(),
                 (true, 2) => self.run_for(time.min(3 * MINUTE)),
                 (true, 3) => self.pause(time),

@@ -1,7 +1,4 @@
 //! The runs of the map: how a run begins, serves requests, and ends.
-//!
-//! The *anchor* is the content of the file `CLOCK`. It ties the time in the map's log to the machine's clocks, so that
-//! the next run can tell how long the map was closed.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,7 +6,7 @@ use std::time::Duration;
 use raftmap::hosting::sharing::succession::Opening;
 use raftmap::hosting::sharing::{SESSION_OWNER, host_options};
 use raftmap::kv::{RequestId, Transact};
-use raftmap::replica::machine::{BootId, ClientId, ReplicaAdvanceOutcome, ReplicaInput};
+use raftmap::replica::machine::{ClientId, ReplicaAdvanceOutcome, ReplicaInput};
 use raftmap::server::io::ticker::Ticker;
 use raftmap::server::start::open::open_node;
 use raftmap::wire::client::{Request, RequestBody, ResponseBody};
@@ -40,13 +37,12 @@ impl WallClockWorld {
     fn open_with(&mut self, options: OpenOptions, is_alone: bool) {
         self.story.push(format!("{:?}: an open", self.now));
         let opening = Opening { creates: true, cleans_up: is_alone };
-        let options = host_options(Path::new("/map"), options.memory(1 << 30), opening)
-            .with_clocks_at_open(Some(BootId([self.boot; 16])), self.read_clocks());
+        let options = host_options(Path::new("/map"), options.memory(1 << 30), opening);
         let opened = open_node(&self.disk, &options, CLUSTER).unwrap();
         self.run = Some(Run {
             replica: *opened.replica,
             ticker: Ticker::new(Duration::ZERO),
-            effects: Effects::new(opened.wal, opened.files, self.read_clocks()),
+            effects: Effects::new(opened.wal, self.read_clocks()),
             awake: Duration::ZERO,
             opened_at: self.now,
             served_at: self.now,
@@ -55,22 +51,10 @@ impl WallClockWorld {
 
     pub(super) fn open_and_serve(&mut self) {
         self.open();
-        self.serve_until_ready();
-    }
-
-    /// Runs the replica until an open would return, and notes whether the anchor was stored.
-    pub(super) fn serve_until_ready(&mut self) {
-        // Nothing is known of the time before a map's first anchor, so the first run must have room for it.
-        let has_anchor = self.counts.contains_key("the map stored its anchor");
-        self.effects().lacks_room_for_anchor &= has_anchor;
-
         self.finish_cleanup();
-        if self.effects().lacks_room_for_anchor {
-            self.note("the disk had no room for the anchor");
-        } else {
-            self.note("the map stored its anchor");
-            self.recorded_at = Some(self.now);
-        }
+
+        // Only the first open of a boot writes anchors.
+        self.recorded_at.get_or_insert(self.now);
     }
 
     /// Runs the replica until it has finished the cleanup for which an open waits.
@@ -111,14 +95,14 @@ impl WallClockWorld {
     /// Closes or kills the map, if it is open.
     pub(super) fn end_run(&mut self) {
         let Some(run) = &self.run else { return };
-        let (ran_for, has_checkpoints) = (self.now - run.opened_at, !run.effects.lacks_room_for_anchor);
+        let ran_for = self.now - run.opened_at;
 
         if self.rng.chance_per_mille(500) {
             self.note("the map was closed");
             self.serve(Vec::new());
             self.serve(vec![ReplicaInput::BeginShutdown]);
             self.recorded_at = self.recorded_at.map(|_| self.now);
-        } else if self.is_known_late && has_checkpoints && ran_for > 2 * MINUTE {
+        } else if self.is_known_late && ran_for > 2 * MINUTE {
             self.note("a kill under a late clock needed a checkpoint");
             self.recorded_at = self.recorded_at.max(Some(self.now - ran_for / 2 - MINUTE));
         } else {
@@ -167,6 +151,7 @@ impl WallClockWorld {
         let id = RequestId { session, sequence: 1, acked_below: 1 };
         self.call(RequestBody::Transact(Transact { id, transaction }));
         self.call(RequestBody::Close { session });
+        self.recorded_at = Some(self.now);
     }
 
     /// Writes a new key with this TTL, and expects the key to end on time.

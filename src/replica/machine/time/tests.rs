@@ -1,6 +1,14 @@
 //! Stories of a wrong clock, each with the true time by which log time ends up early or late.
 
-use super::*;
+use bytes::Bytes;
+use raftmap_storage::types::NodeId;
+
+use super::anchor::Anchor;
+use super::anchors::{self, Anchors};
+use super::baselines::{BASELINES_MAX, Baseline, Baselines, Gap};
+use crate::kv::{Limits, LogTime, StateMachine};
+use crate::raft::membership::configuration::MEMBERS_MAX;
+use crate::wire::notes::{BootId, ClockReading};
 
 const MINUTE: i64 = 60_000;
 const HOUR: i64 = 60 * MINUTE;
@@ -25,44 +33,36 @@ enum Event {
     /// An entry sets a TTL.
     WriteTtl,
     /// The power is cut, and the machine is off for some time. The log has no entry since the last one that has set a
-    /// TTL.
+    /// TTL or stored the anchors.
     PowerCut(i64, i64),
 }
 use Event::*;
 
-/// A machine with one map, whose log has the latest log time unless the power is cut.
+/// A machine with one map, which has TTLs. Its log has the latest log time unless the power is cut.
 struct Machine {
     elapsed_ms: i64,
     error_ms: i64,
     boot: u8,
     booted_at_ms: i64,
-    log: LogProgress,
+    latest: LogTime,
     logged: LogTime,
-    stored: Option<WallClockAnchor>,
+    stored: Bytes,
     stores: u32,
-    mapping: Option<WallClockMapping>,
+    anchors: Option<Anchors>,
 }
 
 impl Machine {
     fn after(error_ms: i64, story: &[Event]) -> Self {
-        let zero = Index(0);
-        let log = LogProgress {
-            term: Term(0),
-            latest: LogTime(0),
-            last_index: zero,
-            applied: zero,
-            last_ttl_write: zero,
-        };
         let mut machine = Self {
             elapsed_ms: 0,
             error_ms,
             boot: 1,
             booted_at_ms: -MINUTE,
-            log,
+            latest: LogTime(0),
             logged: LogTime(0),
-            stored: None,
+            stored: Bytes::new(),
             stores: 0,
-            mapping: None,
+            anchors: None,
         };
         machine.open();
         story.iter().for_each(|event| machine.live(*event));
@@ -71,40 +71,27 @@ impl Machine {
 
     fn reading(&self) -> ClockReading {
         let wall_ms = (START_MS + self.elapsed_ms + self.error_ms).max(0) as u64;
-        ClockReading { wall_ms, uptime_ms: (self.elapsed_ms - self.booted_at_ms) as u64 }
-    }
-
-    fn append_entry(&mut self) {
-        self.log.last_index = self.log.last_index.next();
-        self.log.applied = self.log.last_index;
-    }
-
-    fn store_if_due(&mut self) {
-        let store = |anchor: &WallClockAnchor| {
-            self.stored = Some(anchor.clone());
-            self.stores += 1;
-            Ok::<_, ()>(true)
-        };
-        self.mapping.as_mut().unwrap().store_if_due(Duration::ZERO, store).unwrap();
+        ClockReading {
+            boot: BootId([self.boot; 16]),
+            wall_ms,
+            uptime_ms: (self.elapsed_ms - self.booted_at_ms) as u64,
+        }
     }
 
     fn open(&mut self) {
-        self.log.term = self.log.term.next();
-        let (run, boot) = ((self.log.term, self.log.last_index), Some(BootId([self.boot; 16])));
-        self.mapping = Some(WallClockMapping::begin_run(self.stored.clone(), run, boot, self.reading()));
-        if self.stored.is_some() {
-            self.store_if_due();
-        }
-        self.append_entry();
+        self.anchors = Some(Anchors::load(&self.stored, NodeId(1), None, self.reading()));
         self.read_clocks();
     }
 
     fn read_clocks(&mut self) {
         let reading = self.reading();
-        let mapping = self.mapping.as_mut().unwrap();
-        self.log.latest = mapping.read_log_time(reading, self.log);
-        mapping.schedule_checkpoint(reading.wall_ms);
-        self.store_if_due();
+        let anchors = self.anchors.as_mut().unwrap();
+        self.latest = anchors.follow_alone(reading, self.latest);
+        if anchors.is_store_due(true) {
+            (self.stored, self.logged) = (anchors.encode(), self.latest);
+            self.stores += 1;
+            anchors.on_stored();
+        }
     }
 
     fn live(&mut self, event: Event) {
@@ -121,11 +108,11 @@ impl Machine {
                 self.live(Reopen(time_ms, error_ms));
             }
             WriteTtl => {
-                self.append_entry();
-                (self.log.last_ttl_write, self.logged) = (self.log.last_index, self.log.latest);
+                self.anchors.as_mut().unwrap().prepare_for_ttl();
+                self.logged = self.latest;
             }
             PowerCut(time_ms, error_ms) => {
-                self.log.latest = self.logged;
+                self.latest = self.logged;
                 self.live(Reboot(time_ms, error_ms));
             }
         }
@@ -134,7 +121,7 @@ impl Machine {
 
     /// By how much a TTL from the start of the story ends late.
     fn late_ms(&self) -> i64 {
-        self.elapsed_ms - self.log.latest.0 as i64
+        self.elapsed_ms - self.latest.0 as i64
     }
 }
 
@@ -185,15 +172,15 @@ fn a_correction_ends_no_ttl_that_was_set_under_the_late_clock() {
 }
 
 #[test]
-fn a_gap_is_not_counted_while_an_entry_may_still_set_a_ttl() {
-    let mut machine = Machine::after(0, &[Run(DAY), Reboot(HOUR, UNSET)]);
-    machine.log.last_index = machine.log.last_index.next();
-    machine.live(Set(0));
-    assert_eq!(machine.late_ms(), HOUR);
+fn the_time_without_power_counts_once_a_restored_clock_is_set_soon_after_the_boot() {
+    for saved in [-DAY, -DAY - HOUR, -DAY + HOUR] {
+        check(0, &[Run(DAY), Reboot(DAY, saved), Run(MINUTE), Set(0)], 0);
+        check(0, &[Run(DAY), Reboot(DAY, saved), Reopen(HOUR, 0)], 0);
+    }
 
-    machine.log.applied = machine.log.last_index;
-    machine.read_clocks();
-    assert_eq!(machine.late_ms(), 0);
+    // Later, or after a write, the correction looks like any other jump ahead.
+    check(0, &[Run(DAY), Reboot(DAY, -DAY), Run(HOUR), Set(0), Reboot(DAY, 0)], DAY);
+    check(0, &[Run(DAY), Reboot(DAY, -DAY), WriteTtl, Set(0), Reboot(DAY, -DAY), Set(0)], DAY);
 }
 
 #[test]
@@ -233,9 +220,9 @@ fn a_clock_that_shows_one_plausible_date_at_every_boot_stops_no_ttl() {
     };
     let story = [vec![WriteTtl], run(101), run(202)].concat();
 
-    // Nothing shows during the first run that the clock is wrong. Of the second, the 64 minutes up to its last
+    // Nothing shows during the first run that the clock is wrong. Of the second, the 56 minutes up to its last
     // checkpoint count.
-    check(0, &story, (202 - 64) * MINUTE);
+    check(0, &story, (202 - 56) * MINUTE);
 }
 
 #[test]
@@ -244,12 +231,10 @@ fn histories_that_look_the_same_have_the_same_outcome() {
     check(0, &[Run(DAY), Reboot(HOUR, YEAR), Set(0), Run(DAY), Reboot(HOUR, 0)], -YEAR);
     // So does the right clock, if the map has only seen a late one.
     check(-YEAR, &[Run(DAY), Reboot(HOUR, 0)], -YEAR);
-    // The correction of a clock that was restored at the boot looks like a jump ahead.
-    check(0, &[Run(DAY), Reboot(HOUR, -HOUR), Set(0), Reboot(DAY, 0)], HOUR);
 }
 
 #[test]
-fn a_right_clock_costs_one_store_for_each_open_and_none_at_rest() {
+fn a_right_clock_costs_two_stores_for_each_boot_and_none_for_an_open_or_at_rest() {
     let story =
         [Run(DAY), Reopen(HOUR, 0), WriteTtl, Run(YEAR), Reboot(HOUR, 0), Run(DAY), PowerCut(HOUR, 0)];
     let machine = Machine::after(0, &story);
@@ -257,18 +242,50 @@ fn a_right_clock_costs_one_store_for_each_open_and_none_at_rest() {
 }
 
 #[test]
-fn the_anchor_of_an_older_release_is_not_moved_by_a_late_clock() {
-    let rewritten_by_older_release = |error_ms: i64, is_overwritten: bool| {
-        let mut machine = Machine::after(0, &[WriteTtl, Run(DAY), Set(error_ms)]);
-        let overwritten = machine.stored.take().filter(|_| is_overwritten);
-        let (LogProgress { term, latest, .. }, wall_ms) = (machine.log, machine.reading().wall_ms);
-        machine.stored =
-            Some(WallClockAnchor::from_one_baseline(term, latest, wall_ms, overwritten.as_ref()));
-        machine.live(Reopen(HOUR, UNSET));
-        machine.live(Set(0));
-        machine.late_ms()
+fn the_age_of_a_backup_is_right_although_its_clock_was_late() {
+    let machine = Machine::after(0, &[Run(DAY), Set(-DAY), Run(HOUR), WriteTtl]);
+    let mut map = StateMachine::in_place_of_snapshot(Limits::default(), Default::default(), machine.latest);
+    map.set_anchors(machine.stored);
+
+    let age_ms = |map: &StateMachine, after_ms| {
+        anchors::age(map, (START_MS + machine.elapsed_ms + after_ms) as u64).as_millis() as i64
     };
-    assert_eq!(rewritten_by_older_release(0, false), 0);
-    assert_eq!(rewritten_by_older_release(UNSET, false), HOUR);
-    assert_eq!(rewritten_by_older_release(-YEAR, true), HOUR);
+    assert_eq!([HOUR, UNSET / 2].map(|after_ms| age_ms(&map, after_ms)), [HOUR, 0]);
+    anchors::detach(&mut map, std::iter::empty());
+    assert_eq!(age_ms(&map, HOUR), HOUR);
+}
+
+#[test]
+fn the_anchors_have_their_golden_bytes_and_room_for_the_largest_cluster() {
+    let reading = ClockReading { boot: BootId([0xb0; 16]), uptime_ms: 4, wall_ms: 0 };
+    let list = [(-2, Gap::Closed), (3, Gap::Open), (1, Gap::Spent)].map(|(offset_ms, gap)| Baseline {
+        offset_ms,
+        lasted_ms: 7,
+        gap,
+    });
+    let baselines = Baselines { list: list.into() };
+    let anchor = Anchor {
+        log_time: LogTime(9),
+        boot: Some(reading.boot),
+        uptime_ms: 4,
+        baselines,
+        is_stale: true,
+        ..Anchor::default()
+    };
+
+    let golden = [&[1, 1, 5, 9, 1][..], &[0xb0; 16], &[4, 3, 3, 7, 0, 6, 7, 1, 2, 7, 2, 1]].concat();
+    assert_eq!(Anchors::load(b"", NodeId(5), Some(&anchor), reading).encode(), golden);
+    assert_eq!(Anchors::load(&golden, NodeId(5), None, reading).own(), Some(&anchor));
+
+    let mut largest = Anchors::load(b"", NodeId(5), None, reading);
+    for member in 0..=MEMBERS_MAX as u64 {
+        let anchor = largest.advance(
+            NodeId(u64::MAX - member),
+            ClockReading { uptime_ms: u64::MAX, ..reading },
+            LogTime(u64::MAX),
+        );
+        anchor.baselines.list =
+            vec![Baseline { offset_ms: i64::MIN, lasted_ms: DAY as u64, gap: Gap::Open }; BASELINES_MAX];
+    }
+    assert_eq!(largest.encode().len(), 2 + (MEMBERS_MAX + 1) * 106);
 }

@@ -1,28 +1,17 @@
-//! Log time: the clock by which keys with a TTL and client sessions expire.
+//! The leader's clock, which gives each entry its [log time](super).
 //!
-//! All members must expire the same keys at the same log index, so none of them may consult its own clock. Instead, the
-//! leader writes a time into each entry, and a key expires when an entry with a late enough time is applied.
-//!
-//! The leader's log time is the last time in the log at its election, plus its monotonic time since then. So log time
-//! never goes back, and ignores wall clocks. The time that it misses, such as an election or a pause of the process, is
-//! added when the members have [agreed on it](super::cluster_time). A [private map](super::private) follows its
-//! machine's clocks.
+//! That is the last time in the log at the leader's election, plus its monotonic time since then. The clock is restarted at a later
+//! time when the machines' clocks show that it has missed some.
 //!
 //! Without writes, no entry would carry the time forward. The leader then proposes a *time entry*, whose only effect is
 //! to advance log time. [`LogClock`] decides when one is due: when a key or a session expires, and regularly as a
 //! *checkpoint* for the next leader while some key has a TTL.
 //!
-//! # Three kinds of time
-//!
-//! - [`LogTime`] is log time, in milliseconds.
-//! - Every `now` is a [`Duration`] on this process's monotonic clock.
-//! - A *tick* is one 10 ms step of the replica.
-//!
 //! # Use
 //!
 //! 1. A new leader calls `restart_at`.
 //! 2. For each write, it calls `log_time_at`, which also advances the clock.
-//! 3. At each tick, it calls `tick`, and then `poll_time_entry`, unless the [removal](super::removals) of expired keys
+//! 3. At each tick, it calls `tick`, and then `poll_time_entry`, unless the [removal](crate::replica::machine::removals) of expired keys
 //!    is pausing.
 //! 4. A private map sleeps through idle ticks. On waking, it calls `deduct_slept_ticks` before `restart_at`, because the
 //!    latter overwrites the reading from which the sleep is measured.
@@ -34,7 +23,7 @@ use crate::replica::ticks::duration_to_ticks;
 
 /// The most time that is counted between two readings of the clock. A leader reads the clock at each tick, so a longer
 /// gap means that its process was paused, and perhaps all other processes too.
-pub(super) const LOG_CLOCK_STEP_MAX: Duration = Duration::from_secs(1);
+pub(in crate::replica::machine) const LOG_CLOCK_STEP_MAX: Duration = Duration::from_secs(1);
 
 /// The minimum ticks between two time entries, while no key has a TTL.
 const TIME_ENTRY_INTERVAL_TICKS: u32 = 100;
@@ -49,16 +38,16 @@ const FIRST_UNLOGGED_TIME_MS: u64 = 250;
 
 /// The reasons for which a leader proposes a time entry, besides expired keys.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TimeEntryPolicy {
+pub(in crate::replica::machine) struct TimeEntryPolicy {
     /// Whether a time entry is proposed when a session is due to expire.
-    pub(super) expires_sessions: bool,
+    pub(in crate::replica::machine) expires_sessions: bool,
     /// Whether checkpoints are proposed while some key has a TTL, so that the next leader continues from a recent time.
-    pub(super) writes_log_time: bool,
+    pub(in crate::replica::machine) writes_log_time: bool,
 }
 
 /// The leader's clock. It gives each entry its log time, and decides when a time entry is due.
 #[derive(Debug)]
-pub(super) struct LogClock {
+pub(in crate::replica::machine) struct LogClock {
     /// The log time at the last restart of this clock, which is usually the start of the term.
     base: LogTime,
     /// The time counted since `base`.
@@ -69,12 +58,12 @@ pub(super) struct LogClock {
     latest: LogTime,
     /// The ticks until the next time entry may be proposed.
     ticks_until_entry: u32,
-    pub(super) policy: TimeEntryPolicy,
+    pub(in crate::replica::machine) policy: TimeEntryPolicy,
 }
 
 impl LogClock {
     /// Creates a clock for a map whose log time is `latest`.
-    pub(super) fn new(latest: LogTime) -> Self {
+    pub(in crate::replica::machine) fn new(latest: LogTime) -> Self {
         let policy = TimeEntryPolicy { expires_sessions: true, writes_log_time: true };
         Self {
             base: latest,
@@ -90,7 +79,7 @@ impl LogClock {
     ///
     /// Log time that this node counted in an earlier term and never wrote is discarded, because later leaders have
     /// continued from the written time.
-    pub(super) fn restart_at(&mut self, now: Duration, latest: LogTime) {
+    pub(in crate::replica::machine) fn restart_at(&mut self, now: Duration, latest: LogTime) {
         self.base = latest;
         self.latest = latest;
         self.elapsed = Duration::ZERO;
@@ -98,13 +87,13 @@ impl LogClock {
     }
 
     /// Returns the log time at the latest reading of the clock.
-    pub(super) fn latest(&self) -> LogTime {
+    pub(in crate::replica::machine) fn latest(&self) -> LogTime {
         self.latest
     }
 
     /// Advances the clock to `now`, and returns the log time for a new entry. Must also be called at each tick, because
     /// a long gap between two calls is not counted in full.
-    pub(super) fn log_time_at(&mut self, now: Duration) -> LogTime {
+    pub(in crate::replica::machine) fn log_time_at(&mut self, now: Duration) -> LogTime {
         self.elapsed += now.saturating_sub(self.last_reading).min(LOG_CLOCK_STEP_MAX);
         self.last_reading = self.last_reading.max(now);
 
@@ -114,14 +103,14 @@ impl LogClock {
     }
 
     /// Shortens the wait for the next time entry by the ticks that the driver has slept through.
-    pub(super) fn deduct_slept_ticks(&mut self, now: Duration) {
+    pub(in crate::replica::machine) fn deduct_slept_ticks(&mut self, now: Duration) {
         // The current tick is left out, because `tick` counts it.
         let slept_ticks = duration_to_ticks(now.saturating_sub(self.last_reading)).saturating_sub(1);
         self.ticks_until_entry = self.ticks_until_entry.saturating_sub(slept_ticks);
     }
 
     /// Lets the clock stand still until `now`, and returns the time that it has not counted.
-    pub(super) fn pause_until(&mut self, now: Duration) -> Duration {
+    pub(in crate::replica::machine) fn pause_until(&mut self, now: Duration) -> Duration {
         let paused = now.saturating_sub(self.last_reading).min(LOG_CLOCK_STEP_MAX);
         self.last_reading = self.last_reading.max(now);
         paused
@@ -147,12 +136,12 @@ impl LogClock {
     }
 
     /// Returns the time from the latest reading until the next time entry is due, or `None` if none ever is.
-    pub(super) fn time_until_entry(&self, map: &StateMachine) -> Option<Duration> {
+    pub(in crate::replica::machine) fn time_until_entry(&self, map: &StateMachine) -> Option<Duration> {
         self.time_entry_due_at(map).map(|due| Duration::from_millis(due.0.saturating_sub(self.latest.0)))
     }
 
     /// Advances the wait for the next time entry by one tick.
-    pub(super) fn tick(&mut self) {
+    pub(in crate::replica::machine) fn tick(&mut self) {
         self.ticks_until_entry = self.ticks_until_entry.saturating_sub(1);
     }
 
@@ -163,7 +152,7 @@ impl LogClock {
     ///
     /// - An expiry or a checkpoint is due in log time (`time_entry_due_at`).
     /// - The minimum interval since the last time entry has passed (`ticks_until_entry`).
-    pub(super) fn poll_time_entry(&mut self, map: &StateMachine) -> bool {
+    pub(in crate::replica::machine) fn poll_time_entry(&mut self, map: &StateMachine) -> bool {
         let key_expiry = map.next_key_expiry();
         let is_due = self.time_entry_due_at(map).is_some_and(|due| due <= self.latest);
 
@@ -185,7 +174,7 @@ impl LogClock {
     }
 
     /// Returns whether an entry with the current log time would make a key expire.
-    pub(super) fn is_key_expiry_due(&self, map: &StateMachine) -> bool {
+    pub(in crate::replica::machine) fn is_key_expiry_due(&self, map: &StateMachine) -> bool {
         map.next_key_expiry().is_some_and(|end| end <= self.latest)
     }
 }
