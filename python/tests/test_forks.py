@@ -222,7 +222,8 @@ def test_handles_of_one_real_path_share_a_connection_that_ends_with_the_last(tmp
         before = descriptors()
         first = raftmap.open(path)
         first["n"] = 1
-        with_one = descriptors()
+        # A guest takes one more for its view, once it reads.
+        with_one = descriptors() + 1
 
         # The host opens a file now and then, so the count may differ for a moment.
         others = [raftmap.open(spelling, values="str") for spelling in [path, link, f"{path}/../map/"] * 3]
