@@ -120,6 +120,20 @@ fn other_keys_expire_and_writes_go_on_after_the_ttl_of_a_damaged_pair_has_ended(
 }
 
 #[test]
+fn ttls_run_while_the_map_is_closed_although_the_first_write_with_one_met_the_damage() {
+    let dir = create(|_| {});
+    rot_pair(dir.path());
+    let (map, ttl) = (open(dir.path()), Duration::from_secs(3_600));
+    assert_damaged(map.put_for(key(BAD), "new", ttl));
+    map.put_for("key", "", ttl).unwrap();
+    map.crash();
+    support::pause_blocking(Duration::from_millis(500));
+
+    let left = open(dir.path()).get_with_ttl(["key"]).unwrap().remove(0).unwrap().left.unwrap();
+    assert!(left < ttl - Duration::from_millis(490), "{left:?}");
+}
+
+#[test]
 fn a_map_that_cannot_list_its_expired_keys_serves_reads_without_them_and_refuses_writes() {
     let names = [1, 2, 3].map(|number| format!("{number}/{}", noise(PAIRS + number, 40)));
     // The keys must outlive the close, which takes long on a busy machine.

@@ -69,6 +69,10 @@ impl Replica {
         self.removals = RemovalPace::default();
         self.write_latencies.forget_in_flight();
         self.bounds.release_through(Index(u64::MAX));
+        // One of the entries may have stored the anchors.
+        if let Some(time) = &mut self.time {
+            time.forget_lead();
+        }
     }
 
     /// Ends a retraction that has become durable, and lets a map with a resident copy rewrite its tables.

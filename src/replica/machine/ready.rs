@@ -343,7 +343,7 @@ impl Replica {
         self.bounds.release_through(Index(u64::MAX));
 
         if let Some(time) = &mut self.time {
-            time.on_role_changed();
+            time.forget_lead();
         }
 
         self.refresh_leader_address();

@@ -90,7 +90,7 @@ struct Lead {
 
 impl Timekeeper {
     /// Forgets what this node knew as a leader.
-    pub(super) fn on_role_changed(&mut self) {
+    pub(super) fn forget_lead(&mut self) {
         self.lead = None;
     }
 }
