@@ -170,10 +170,14 @@ fn decode(bytes: &[u8]) -> AnchorsByMember {
     }
 }
 
-/// Returns the anchor among `anchors` that another machine borrows. A stale one comes last.
+/// Returns the anchor among `anchors` that another machine borrows: that of the median clock, so that one wrong clock does
+/// not count. Of two, the later clock wins, with which no TTL ends early. A stale anchor serves only if all are stale.
 fn lend(anchors: impl Iterator<Item = Anchor>) -> Option<Anchor> {
-    let highest_ms = |anchor: &Anchor| anchor.baselines.highest().map(|baseline| baseline.offset_ms);
-    let lent = anchors.max_by_key(|anchor| (!anchor.is_stale, highest_ms(anchor)))?;
+    let (stale, fresh): (Vec<_>, Vec<_>) = anchors.partition(|anchor| anchor.is_stale);
+    let mut candidates = if fresh.is_empty() { stale } else { fresh };
+    candidates.sort_by_key(|anchor| anchor.baselines.highest().map(|baseline| baseline.offset_ms));
+
+    let lent = candidates.get(candidates.len() / 2)?.clone();
     Some(Anchor { boot: None, is_stale: false, ..lent })
 }
 
@@ -190,4 +194,21 @@ pub(crate) fn age(map: &StateMachine, wall_ms: u64) -> Duration {
     let Some(mut anchor) = lend(decode(map.anchors()).into_values()) else { return Duration::ZERO };
     anchor.advance(ClockReading { boot: BootId::default(), uptime_ms: 0, wall_ms }, map.log_time());
     Duration::from_millis(anchor.claim().0.saturating_sub(map.log_time().0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::baselines::{Baseline, Baselines, Gap};
+    use super::*;
+
+    #[test]
+    fn one_wrong_clock_of_three_does_not_date_a_backup() {
+        let anchor = |offset_ms| Anchor {
+            baselines: Baselines { list: vec![Baseline { offset_ms, lasted_ms: 0, gap: Gap::Closed }] },
+            ..Anchor::default()
+        };
+        for offsets in [&[90_000, 0, 0][..], &[0, 0, -90_000], &[0, -90_000]] {
+            assert_eq!(lend(offsets.iter().copied().map(anchor)), Some(anchor(0)));
+        }
+    }
 }
