@@ -116,25 +116,21 @@ async fn an_expired_node_certificate_serves_a_client_only_while_a_member_runs_wi
         at(name)
     };
 
-    let servers = [support::free_address(), support::free_address()];
-    let start = async |id: u64, identity: std::path::PathBuf| {
-        let members = [(1, servers[0]), (2, servers[1])];
-        let options = raftmap::NodeOptions::for_member(at(&format!("data-{id}")), id, members, identity);
-        raftmap::Node::start(options.unwrap()).await.unwrap()
-    };
-    let founders = [start(1, at("ca")).await, start(2, at("ca")).await];
-    founders[0].init_cluster(support::DEADLINE).await.unwrap();
-    for node in founders {
-        node.shutdown().await.unwrap();
-    }
-
     // One of the two follows, and so writes as a client of the other.
-    let nodes = [start(1, issue_expired("one", 1)).await, start(2, issue_expired("two", 2)).await];
+    let members = raftmap::free_addresses(2).unwrap();
+    let mut nodes = Vec::new();
+    for id in [1, 2] {
+        let (data, identity) = (at(&format!("data-{id}")), issue_expired(&format!("node-{id}"), id));
+        let options = raftmap::NodeOptions::for_member(data, id, members.clone(), identity).unwrap();
+        nodes.push(raftmap::Node::start(options).await.unwrap());
+    }
+    let servers = Vec::from_iter(members.values().copied());
+    let connect = |identity| raftmap::ConnectOptions { identity: Some(identity) };
+    nodes[0].init_cluster(support::DEADLINE).await.unwrap();
     for node in &nodes {
         node.with_deadline(support::DEADLINE).put("color", "green").await.unwrap();
     }
 
-    let connect = |identity| raftmap::ConnectOptions { identity: Some(identity) };
     let former = raftmap::Clerk::connect(&servers, &connect(issue_expired("former", 1))).unwrap();
     support::eventually("the refusal", async || {
         let read = former.with_deadline(std::time::Duration::from_millis(200)).get("color").await;

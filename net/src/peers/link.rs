@@ -169,10 +169,11 @@ impl LinkToPeer {
     /// Returns the certificate of the other node if that node is a peer, and is connected or may be reconnecting. The
     /// renewal of this node's identity uses it to find out which CAs are still needed.
     pub(super) fn member_certificate(&self) -> Option<MemberCertificate> {
-        if !self.is_peer() {
-            return None;
-        }
+        if self.is_peer() { self.running_certificate() } else { None }
+    }
 
+    /// Returns the certificate of the other node, peer or guest, if that node is connected or may be reconnecting.
+    pub(super) fn running_certificate(&self) -> Option<MemberCertificate> {
         let (certificate, ended) = lock(&self.latest_certificate).clone()?;
         match ended {
             Some(ended) if ended.elapsed() >= RECONNECT_GRACE => None,

@@ -64,9 +64,10 @@ impl PeerLinks {
 }
 
 impl PeerTransportState {
-    /// Returns whether this node or one of its peers runs with `certificate`.
+    /// Returns whether this node or a connected one runs with `certificate`. Guests count, because a joining node has no
+    /// peers yet.
     pub(crate) fn is_used_by_member(&self, certificate: &CertificateDer<'_>) -> bool {
-        let mut peers = self.links.all().into_iter().filter_map(|link| link.member_certificate());
+        let mut peers = self.links.all().into_iter().filter_map(|link| link.running_certificate());
         self.trust.own_certificate() == *certificate
             || peers.any(|peer| peer.chain.first() == Some(certificate))
     }
