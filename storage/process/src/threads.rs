@@ -70,11 +70,16 @@ pub fn check_one_can_start() -> io::Result<()> {
 ///
 /// The allocator reserves 64 MiB of address space for the arena of each new thread, until none is left. Under `ulimit -v`,
 /// the library's threads would so take the space of later stacks, and of the program's own heap. This call therefore
-/// confines the arenas to a sixteenth of such a limit, unless the environment chooses their number.
+/// confines the arenas to a sixteenth of such a limit, once, unless the environment chooses their number.
 pub fn limit_arenas() -> Option<u64> {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
+        use std::sync::atomic::{AtomicBool, Ordering};
+
         const ADDRESS_SPACE_PER_ARENA: u64 = 16 * (64 << 20);
+        /// The allocator's own maximum on one processor, which this call must never raise.
+        const ARENAS_MAX: libc::c_int = 8;
+        static IS_SET: AtomicBool = AtomicBool::new(false);
 
         let limit = rustix::process::getrlimit(rustix::process::Resource::As).current?;
         let tunables = std::env::var("GLIBC_TUNABLES").unwrap_or_default();
@@ -82,8 +87,13 @@ pub fn limit_arenas() -> Option<u64> {
             return None;
         }
         let arenas = libc::c_int::try_from(1 + limit / ADDRESS_SPACE_PER_ARENA).ok()?;
-        // SAFETY: the call takes the allocator's lock, and sets one number.
-        unsafe { libc::mallopt(libc::M_ARENA_MAX, arenas) };
+        if arenas > ARENAS_MAX {
+            return None;
+        }
+        if !IS_SET.swap(true, Ordering::Relaxed) {
+            // SAFETY: the call takes the allocator's lock, and sets one number.
+            unsafe { libc::mallopt(libc::M_ARENA_MAX, arenas) };
+        }
         Some(arenas.unsigned_abs().into())
     }
     #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
