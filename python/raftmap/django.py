@@ -425,8 +425,10 @@ class Cache(BaseCache):
             raise ValueError(f"Key '{key}' not found")
 
         data, ttl = found[entry.key]
-        if ttl != 0:
-            self._store(key, unpack(data), ttl, version + delta, kind_of(data))
+        if ttl != 0 and not self._store(key, unpack(data), ttl, version + delta, kind_of(data)):
+            raise raftmap.Full(
+                f"the map did not take the new version of '{key}', so the old one stays: raise its quota"
+            )
         entry.map.delete(entry.key)
         return version + delta
 

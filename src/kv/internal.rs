@@ -68,6 +68,11 @@ impl InternalSpace {
         Self::EXPORTED.iter().find_map(|space| space.name_in(key))
     }
 
+    /// Returns whether a pair is a lock of Django's cache. Its holder releases it only in its own map.
+    pub fn is_cache_lock(key: &[u8], value: &[u8]) -> bool {
+        Self::Python.name_in(key).is_some() && value.starts_with(b"l")
+    }
+
     /// Returns the internal key for `name` in this space.
     pub fn key(self, name: &[u8]) -> Bytes {
         [INTERNAL_PREFIX, &[self as u8], name].concat().into()

@@ -140,15 +140,23 @@ async fn exports_and_counts_have_the_internal_keys_but_no_locks() {
     let lease = map.lease(std::time::Duration::from_secs(3_600)).await.unwrap();
     let _lock = lease.lock("app/lock").await.unwrap();
 
-    assert_eq!(map.node_status().await.unwrap().pairs, 4);
-    assert_eq!(map.backup(&backup).await.unwrap().pairs, 4);
+    // This lock of Django's is a pair, which the import leaves out.
+    map.internal(InternalSpace::Python).put("mutex", "l1").await.unwrap();
+
+    assert_eq!(map.node_status().await.unwrap().pairs, 5);
+    assert_eq!(map.backup(&backup).await.unwrap().pairs, 5);
     let restore = ["restore", "--json", "--from", &backup, "--dir", &restored, "--accept-lost-writes"];
-    assert_eq!(support::run(&restore).expect_code(0).json()["pairs"], 4);
+    assert_eq!(support::run(&restore).expect_code(0).json()["pairs"], 5);
 
     let node = SingleNode::start(&[]);
     let export = support::run(&["export", "--from", &backup]).expect_code(0).stdout;
     assert_eq!(import(&node, &export, true, &["--max-advance", "0"]).expect_code(0).json()["put"], 4);
-    for (prefix, pairs) in [("", 4), ("app/", 2)] {
+    assert_eq!(node.call(&["export"]).expect_code(0).stdout_text().lines().count(), 4 + 1);
+    assert_eq!(
+        support::run(&["export", "--from", &restored]).expect_code(0).stdout_text().lines().count(),
+        5 + 1
+    );
+    for (prefix, pairs) in [("other", 2), ("app/", 2)] {
         let of_directory = support::run(&["export", "--prefix", prefix, "--from", &restored]);
         let of_backup = support::run(&["export", "--prefix", prefix, "--from", &backup]);
         for export in [of_directory, of_backup, node.call(&["export", "--prefix", prefix])] {

@@ -169,6 +169,17 @@ def test_sessions_push_out_the_pages_of_another_cache_and_are_then_refused(small
     assert logins.keys("*") == [*stored, "tries"] and len(stored) > 100 and small.keys("*") == []
 
 
+def test_incr_version_on_a_full_map_keeps_the_old_version(small):
+    assert small.add("tries", "x" * 400)
+    for size in (400, 1):
+        number = 0
+        while small.add(f"{size}/{number}", "x" * size):
+            number += 1
+    with pytest.raises(raftmap.Full, match="the old one stays"):
+        small.incr_version("tries")
+    assert small.get("tries") == "x" * 400
+
+
 def hashed(key, prefix, version):
     return hashlib.md5(f"{prefix}:{version}:{key}".encode()).hexdigest()
 

@@ -163,7 +163,7 @@ fn add_pair(
     // Such a TTL is meant to count from each import.
     let is_renewal = is_same && pair.version == 0 && pair.ttl.is_some() && pair.until.is_none();
 
-    if ttl == Some(Duration::ZERO) {
+    if ttl == Some(Duration::ZERO) || raftmap::InternalSpace::is_cache_lock(&pair.key, &pair.value) {
         done.expired += 1;
     } else if is_known && !is_renewal {
         done.known += 1;
