@@ -9,8 +9,8 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from conftest import PATIENCE, free_ports, in_threads, started_members, wait_until
-from programs import LONG_TTL, hosting, is_free, run
+from conftest import PATIENCE, free_ports, in_threads, started_members
+from programs import LONG_TTL, hosting, is_free, run, wait_until
 
 import raftmap
 

@@ -150,7 +150,7 @@ async fn check_client_refuses(replacement: Replacement) {
     ];
     assert!(errors.iter().all(|error| matches!(error, Some(Error::HistoryLost { .. }))), "{errors:?}");
     within_deadline(lock.lost()).await;
-    assert_eq!(mirror.view().unwrap().get("k/balance").unwrap().value, "new");
+    assert!(matches!(mirror.view(), Err(Error::HistoryLost { .. })));
     within_deadline(typed.changed()).await.unwrap_err();
     assert!(matches!(typed.get(&1), Err(TypedError::Call(Error::HistoryLost { .. }))));
 

@@ -218,7 +218,7 @@ async fn a_full_disk_refuses_writes_serves_reads_and_recovers() -> TestResult {
 async fn a_sync_that_hangs_on_the_replicas_thread_is_named_by_the_monitor_until_it_ends() -> TestResult {
     let fs = ModelFs::new(1);
     let member = start_single_node(&fs).await?;
-    let monitor = member.node.monitor();
+    let monitor = member.node.monitor().with_deadline(support::DEADLINE);
     member.put("key", "before").await?;
 
     let (answer, answered) = std::sync::mpsc::channel::<()>();

@@ -54,6 +54,9 @@ impl World {
             Effect::StaleDirectory(why) if self.has_operator() => {
                 self.with_state_files(node_index, |files| files.record_stale_directory(&why))
             }
+            // Without an operator, the machine of a member that was replaced is switched off when it stops.
+            Effect::StaleDirectory(_)
+                if self.nodes[node_index].process.as_ref().is_some_and(|process| process.is_dismissed) => {}
             Effect::StaleDirectory(why) => self.on_stale_directory_detected(node_index, &why),
             Effect::Note(to, note) => self.send_note(node_index, to, &note),
             Effect::Disconnect(peer) => self.disconnect_peer(node_index, peer),
