@@ -349,7 +349,7 @@ pub enum Error {
         /// The evidence, and the remedy.
         why: String,
     },
-    /// The call needs a damaged block of a map that has no other member to repair it. The call had no effect, and calls
+    /// The call needs a damaged block of a map that has no other voter to repair it. The call had no effect, and calls
     /// that need other blocks still work. Do what the message says. `raftmap status --dir` names the damaged file too,
     /// once a process that writes to the map has met the damage.
     ///

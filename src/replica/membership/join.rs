@@ -519,8 +519,9 @@ impl Membership {
                 )
             }
             AdminError::Retired { disk, .. } => format!(
-                "disk {} of node {id} was replaced, and its data is obsolete; to use this machine again, start it with a new \
-                 directory in place of {dir}, and with `NodeOptions::join`",
+                "disk {} of node {id} was replaced by another directory; if that was a mistake, stop the other process with this \
+                 id, and start this one again after ten seconds; otherwise start it with a new directory in place of {dir}, and \
+                 with `NodeOptions::join`",
                 DiskIdPrefix::of(*disk)
             ),
             // An operator has removed this node id, and closed it to new joins.

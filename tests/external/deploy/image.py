@@ -48,7 +48,9 @@ def build(sandbox: Sandbox) -> Image:
             case "ENV":
                 image.variables |= dict(pair.split("=", 1) for pair in shlex.split(rest))
             case "VOLUME":
-                raise Failed("an unnamed volume would hide a forgotten one from the node's check of its storage")
+                raise Failed(
+                    "an unnamed volume would hide a forgotten one from the node's check of its storage"
+                )
             case "ENTRYPOINT":
                 image.entrypoint = json.loads(rest)
             case "CMD":
