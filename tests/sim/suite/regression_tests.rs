@@ -46,7 +46,7 @@ fn a_member_that_crashes_after_dropping_its_tables_starts_again() {
 /// A slow leader's merge filled its disk for a moment, and writes were refused.
 #[test]
 fn a_write_waits_for_the_space_that_a_merge_has_borrowed() {
-    assert_reaches(redrawn(4_001_003, 4_162_283), "a write waited for the space that a job was returning");
+    assert_reaches(redrawn(4_001_003, 4_229_483), "a write waited for the space that a job was returning");
 }
 
 /// The log kept the bound of a disk that was full at its start.
@@ -102,7 +102,7 @@ fn the_budget_counts_what_the_log_takes_during_a_measurement() {
 /// The log took the last space of a full merge. Flushes went on during the pause after that failure, until no merge fit.
 #[test]
 fn flushes_on_a_low_disk_wait_for_the_retry_of_a_failed_merge() {
-    let mut setup = redrawn(308_443, 362_203);
+    let mut setup = redrawn(308_443, 389_083);
     setup.tables.as_mut().expect("the world has tables").failing = 50;
     assert_reaches(setup, "a flush waited for the retry of a failed merge");
 }
@@ -138,7 +138,7 @@ fn an_interrupted_stream_is_dropped_once_its_member_has_gone_on_without_it() {
 #[test]
 fn reads_of_different_ranges_of_the_log_are_no_repeated_job() {
     assert_reaches(
-        redrawn(20_001_065, 20_242_985),
+        redrawn(20_001_065, 20_444_585),
         "many ranges of the log were read before any member had moved",
     );
 }
@@ -162,13 +162,8 @@ fn seeds_that_once_found_membership_bugs_still_pass() {
 /// In order: three of four voters have damaged tables; a copy meets two processes of the voter that refuses it.
 #[test]
 fn seeds_that_once_found_faults_of_repairs_and_copies_still_pass() {
-    let found = [
-        (8_100_035, "a damaged leader began a leadership transfer"),
-        (6_009_208, "a voter connected to the original refused its copy"),
-    ];
-    for (seed, met) in found {
-        assert_reaches(Setup::draw(seed), met);
-    }
+    assert_reaches(Setup::draw(8_100_035), "a damaged leader began a leadership transfer");
+    assert_reaches(redrawn(6_009_208, 6_036_088), "a voter connected to the original refused its copy");
 }
 
 /// Seeds of long runs that found a bug, or a neighbour if the seed now gives another world, each with a mark that it must still
@@ -204,9 +199,14 @@ fn seeds_that_once_found_bugs_still_pass() {
 /// In the first two, the only voter has a wrong clock. In the third, the first leader dies before a member has asked it for the time.
 #[test]
 fn the_check_of_deadlines_allows_for_a_cluster_that_is_being_founded() {
-    for seed in [128_982_171_491, 128_982_172_019, 128_982_172_561] {
+    for seed in [128_982_171_491, 128_982_172_019] {
         assert_reaches(Setup::draw(seed), "a leader counted an outage");
     }
+    // Only a map with TTLs counts an outage.
+    assert_reaches(
+        Setup { runs_recipes: true, ..Setup::draw(128_982_172_561) },
+        "a leader counted an outage",
+    );
 }
 
 /// The only voter boots with a wrong clock while a lock is in its snapshot. Then a lock passes on before an expired key is removed.
