@@ -117,7 +117,7 @@ async fn an_expired_node_certificate_serves_a_client_only_while_a_member_runs_wi
     };
 
     // One of the two follows, and so writes as a client of the other.
-    let members = raftmap::free_addresses(2).unwrap();
+    let members = support::free_addresses(2);
     let mut nodes = Vec::new();
     for id in [1, 2] {
         let (data, identity) = (at(&format!("data-{id}")), issue_expired(&format!("node-{id}"), id));
