@@ -56,9 +56,7 @@ fn write(input: &mut Input<'_>) -> (Vec<u8>, [Records; 2]) {
     let layout = input.below(16);
     let mut writer =
         tables.with_block_bytes(16 << (layout % 4)).create(NAME, 0).expect("a disk without faults");
-    writer.set_format(
-        [TableFormat::First, TableFormat::Second, TableFormat::Third][(layout as usize / 4).min(2)],
-    );
+    writer.set_format([TableFormat::First, TableFormat::Second, TableFormat::Third][(layout / 4).min(2)]);
     let mut parts = [Records::new(), Records::new()];
     for _ in 0..input.below(40) {
         let shape = input.byte();
