@@ -52,13 +52,14 @@ async fn init_refuses_while_a_listed_node_is_down_has_another_id_or_is_a_learner
     assert!(refused.stderr.contains("node 2 answers at"), "{refused:?}");
     cluster.address_overrides.clear();
 
+    cluster.spawn_with(3, &["--learner"]);
+
     // A client's certificate gives no right to it.
     let mut plain = raftmap_command(&["init", "--timeout", TIMEOUT, "--identity", "client", "--peers"]);
     plain.arg(format!("1={}", cluster.addresses[&1])).current_dir(&cluster.dir);
     let refused = CommandOutput::from_output(plain.output().unwrap()).expect_code(1);
     assert!(refused.stderr.contains("operator"), "{refused:?}");
 
-    cluster.spawn_with(3, &["--learner"]);
     let refused = cluster.init(&THREE_IDS, TIMEOUT).expect_code(1);
     assert!(refused.stderr.contains("node 3 was started with --learner"), "{refused:?}");
     cluster.assert_no_write_is_acknowledged(&THREE_IDS.map(|id| (id, AwaitsInit)), "1s").await;

@@ -36,8 +36,20 @@ fn spawn_with_http(cluster: &mut Cluster, id: u64) -> SocketAddr {
 
 fn spawn_with_http_and_flags(cluster: &mut Cluster, id: u64, flags: &[&str]) -> SocketAddr {
     cluster.spawn_with(id, &[&["--http", "127.0.0.1:0"], flags].concat());
+    http_address(cluster, id, 0)
+}
+
+/// Waits until a node's log names its listener, after so many `earlier` ones.
+fn http_address(cluster: &Cluster, id: u64, earlier: usize) -> SocketAddr {
     eventually_blocking("the listener", || {
-        cluster.log(id).split_once("serves its status at http://")?.1.split_once('\n')?.0.parse().ok()
+        cluster
+            .log(id)
+            .split("serves its status at http://")
+            .nth(earlier + 1)?
+            .split_once('\n')?
+            .0
+            .parse()
+            .ok()
     })
 }
 
@@ -286,7 +298,8 @@ async fn a_joiner_whose_disk_is_too_small_says_so_in_status_at_readyz_and_in_a_m
     assert_eq!(metric_value(&metrics, r#"raftmap_apply_stalled{cause="space"}"#), Some(1.0));
 
     cluster.kill(2);
-    let joiner = spawn_with_http_and_flags(&mut cluster, 2, &[]);
+    cluster.spawn_with(2, &["--http", "127.0.0.1:0"]);
+    let joiner = http_address(&cluster, 2, 1);
     wait_for_http_status(joiner, "/readyz", 200);
     assert_eq!(cluster.counters(2).await["node_stalled_by_space_now"], 0);
 }

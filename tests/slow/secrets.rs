@@ -63,7 +63,9 @@ impl Site {
     async fn start_cluster(&self, count: u64) -> Vec<Member> {
         let mut members = Vec::new();
         for id in 1..=count {
-            members.push(self.start(id).await);
+            // `init` waits for every join address.
+            let founders = (1..=count).map(|id| Address::from(self.addresses[&id]));
+            members.push(Member::start(self.options(id, &format!("data-{id}")).join(founders)).await);
         }
         let listed = Vec::from_iter((1..=count).map(|id| (id, self.addresses[&id].into())));
         admin::init(&listed, &self.identity("secret"), DEADLINE).await.unwrap();

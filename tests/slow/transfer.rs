@@ -30,13 +30,14 @@ fn export_and_import_copy_a_map_between_clusters() {
     let put = import(&old, &file, &["--partial", "--json"]).expect_code(0).json();
     assert_eq!(put, json!({ "put": 700, "kept": 0 }));
     old.call(&["put", "k003", "three"]).expect_code(0);
-    old.call(&["put", "raw", "--value", "a\tb"]).expect_code(0);
+    let newest =
+        old.call(&["put", "raw", "--value", "a\tb", "--json"]).expect_code(0).json()["version"].as_u64();
 
     let exported = old.call(&["export"]).expect_code(0);
     assert_eq!(exported.stdout_text().lines().count(), 702);
     let last: serde_json::Value =
         serde_json::from_str(exported.stdout_text().lines().last().unwrap()).unwrap();
-    assert!(last["pairs"] == 701 && last["index"].as_u64().unwrap() > 700, "{last}");
+    assert!(last["pairs"] == 701 && last["index"].as_u64().unwrap() >= newest.unwrap(), "{last}");
     fs::write(&file, &exported.stdout).unwrap();
 
     new.call(&["put", "k003", "mine"]).expect_code(0);
