@@ -273,7 +273,8 @@ pub(in crate::clerk) async fn read_in_parts<'a, T, F: Future<Output = Result<Vec
     keys: &'a [Bytes],
     read: impl Fn(&'a [Bytes]) -> F,
 ) -> Result<Vec<T>> {
-    let (mut found, mut at_once) = (Vec::with_capacity(keys.len()), KEYS_PER_READ_MAX);
+    let mut found = Vec::with_capacity(keys.len());
+    let mut at_once = KEYS_PER_READ_MAX;
     while let Some(next) = keys[found.len()..].chunks(at_once).next() {
         match read(next).await {
             Err(Error::TooLarge(_)) if next.len() > 1 => at_once = next.len() / 2,

@@ -84,7 +84,8 @@ impl Import<'_> {
 
     /// Writes some `pairs` in one transaction. Returns false if another write has come in between.
     async fn put_pairs_at_once(&mut self, pairs: &[NumberedPair]) -> Result<bool, BatchFailure> {
-        let (first, last) = (&pairs[0], &pairs[pairs.len() - 1]);
+        let first = &pairs[0];
+        let last = &pairs[pairs.len() - 1];
         let failure = BatchFailure::of_call(first.pair.line);
         let bookmark = self.bookmarks.read(&self.clerk, &self.limits, &None).await.map_err(&failure)?;
 
@@ -95,7 +96,8 @@ impl Import<'_> {
             found = self.clerk.get_many(pairs.iter().map(|it| &it.pair.key)).await.map_err(&failure)?.1;
         }
 
-        let (mut steps, mut done) = (Transaction::new(), self.done.clone());
+        let mut steps = Transaction::new();
+        let mut done = self.done.clone();
         for (NumberedPair { number, pair }, found) in pairs.iter().zip(found) {
             steps = add_pair(steps, pair, found, *number <= known_through, if_present, &mut done)?;
         }

@@ -108,7 +108,8 @@ mod tests {
     #[tokio::test]
     async fn a_bookmark_has_its_golden_bytes_and_only_the_latest_ones_stay() {
         let node = raftmap::Node::temporary().await.unwrap();
-        let (clerk, limits) = (node.with_whole_keys(), Limits::default());
+        let clerk = node.with_whole_keys();
+        let limits = Limits::default();
         let mut fingerprints = Fingerprints::default();
         let pair =
             ImportedPair { line: 1, key: "k".into(), value: "v".into(), ttl: None, until: None, version: 7 };

@@ -171,7 +171,8 @@ impl Import<'_> {
 
     /// Adds some `jobs` of one queue in one transaction. Returns false if another import has come in between.
     async fn put_jobs_at_once(&mut self, jobs: &[ImportedJob]) -> Result<bool, BatchFailure> {
-        let (first, last) = (&jobs[0], &jobs[jobs.len() - 1]);
+        let first = &jobs[0];
+        let last = &jobs[jobs.len() - 1];
         let (failure, part) = (BatchFailure::of_call(first.line), Some(first.queue.clone()));
         let bookmark = self.bookmarks.read(&self.clerk, &self.limits, &part).await.map_err(&failure)?;
         let (known, new) = jobs.split_at(jobs.partition_point(|job| job.number <= bookmark.passed));
