@@ -15,7 +15,7 @@ from ._lock import Holding, Lock, Locking
 from ._queue import BaseJob, BaseQueue
 from ._scope import MISSING, Scope, check_one_ttl, list_of_keys, running_attempts
 from ._values import Seconds, V
-from ._wait import block, finish, finish_before_cancelling
+from ._wait import block, block_before_cancelling, finish, finish_before_cancelling
 
 T = TypeVar("T")
 
@@ -198,13 +198,16 @@ def _run_on_thread(body: Callable[[Transaction[V]], T], transaction: Transaction
 def transact(scope: Scope[V], body: Callable[[Transaction[V]], T], holding: Holding = None) -> T:
     run = _Run(scope, holding)
     try:
-        while attempt := block(run.next_attempt):
+        attempt = block(run.next_attempt)
+        while attempt:
             run.begin(attempt)
+            transaction = Transaction(scope, attempt)
             try:
-                run.result = _run_plain_body(body, Transaction(scope, attempt))
+                run.result = _run_plain_body(body, transaction)
             except Exception as error:  # noqa: BLE001 - `outcome` raises it, unless the body runs again.
                 run.error = error
-            run.next_attempt = attempt.finish(run.error is not None)
+            wait = block_before_cancelling if transaction._has_popped and run.error is None else block
+            attempt = wait(attempt.finish(run.error is not None))
         result: T = run.outcome()
         return result
     finally:

@@ -6,6 +6,7 @@ In the last two, Rust wakes the event loop through a socket, and the waiting tas
 import asyncio
 import importlib
 import sys
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -22,6 +23,8 @@ _SLOW_CALL = 5.0
 _CALLS_PER_YIELD = 64
 # The seconds for which a cancellation waits for a commit, which a suspended host would delay for ever.
 _CANCEL_DELAY_MAX = 5.0
+# The event of a descriptor with data, for gevent and for `poll`.
+_READABLE = 1
 
 
 class _Waiters:
@@ -57,12 +60,18 @@ def block(call: "_native.Call[T]") -> T:
     return call.wait()
 
 
-def _yield_to_greenlets(call: "_native.Call[T]", hub: Any) -> T:
+def block_before_cancelling(call: "_native.Call[T]") -> T:
+    """As `block`, but no greenlet runs meanwhile, so a gevent timeout or kill strikes only at the next yield."""
+    if "gevent" in sys.modules and (hub := _gevent.hub_to_yield_to()):
+        return _yield_to_greenlets(call, hub, not_before=time.monotonic() + _CANCEL_DELAY_MAX)
+    return call.wait()
+
+
+def _yield_to_greenlets(call: "_native.Call[T]", hub: Any, not_before: float = 0.0) -> T:
     waiters = _by_loop.get(hub)
     if not waiters:
         waiters = _by_loop[hub] = _Waiters()
-        readable = 1
-        waiters.gevent_watcher = hub.loop.io(waiters.wakeups.fileno(), readable)
+        waiters.gevent_watcher = hub.loop.io(waiters.wakeups.fileno(), _READABLE)
 
     # A watcher that stayed active would keep gevent from seeing that all greenlets have ended.
     if not waiters.wakers:
@@ -73,7 +82,12 @@ def _yield_to_greenlets(call: "_native.Call[T]", hub: Any) -> T:
     try:
         try:
             while (ended := call.poll(waiters.wakeups, token)) is None:
-                if not woken.wait(_SLOW_CALL):
+                if (left := not_before - time.monotonic()) > 0:
+                    poll = importlib.import_module("gevent.monkey").get_original("select", "poll")()
+                    poll.register(waiters.wakeups.fileno(), _READABLE)
+                    poll.poll(left * 1000)
+                    waiters.wake()
+                elif not woken.wait(_SLOW_CALL):
                     call.note_slow()
                 woken.clear()
         finally:
